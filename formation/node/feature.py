@@ -1,4 +1,4 @@
-"""What a feature contributes to the node. Each module in `formation.node.features` declares one."""
+"""What a feature contributes to the node. Each entry of `formation.node.features` declares one."""
 
 from __future__ import annotations
 

@@ -26,8 +26,8 @@ from formation.core.files.departure import DEPARTURE_FILE_NAME
 from formation.core.linux.heap import tune_allocator
 from formation.net.host.cleanup import remove_end, unused_ends
 from formation.net.ingress.haproxy.process import stop_all
-from formation.node.cluster.restart import list_children, reap, stop_for_restart
 from formation.node.identity import prepare_data_dir
+from formation.node.restart import list_children, reap, stop_for_restart
 from formation.node.settings import NodeSettings
 from formation.node.systemd import Supervisor, find_supervisor
 from formation.node.wiring.adapters import build_node

@@ -45,15 +45,15 @@ from formation.core.model.vm_networks import DEFAULT_NETWORK, network_key
 from formation.core.model.workload.job import check_job
 from formation.core.spec import Desired, Placement, VmPhase, VmRecord, VmSpec, check_vm_spec
 from formation.core.spec.mounts import lacks_bound_mounts
+from formation.node.checks.compatibility import ArchitectureChecks, check_service_recovery
+from formation.node.checks.containers import check_app_vm_follows, check_layout, check_new_member
+from formation.node.checks.early import check_start, check_transfer
+from formation.node.checks.restriction import check_clone, check_holder_stays
 from formation.node.http.intent_time import LatestIntent
 from formation.node.http.route import CLIENT_VERSION_HINT
-from formation.node.queries.compatibility import ArchitectureChecks, check_service_recovery
 from formation.node.queries.local import LocalNode
 from formation.node.queries.storage import blocking_disk
 from formation.node.queries.vms import VmViews
-from formation.node.sharing.containers import check_app_vm_follows, check_layout, check_new_member
-from formation.node.sharing.early_checks import check_start, check_transfer
-from formation.node.sharing.restriction import check_clone, check_holder_stays
 from formation.p2p.limits.rate import Rate
 from formation.pack.service import PackService
 from formation.state.driver.clocks import CLOCK_HINT

@@ -27,7 +27,7 @@ from formation.core.ids import vm_id_of
 from formation.core.intent import SignedIntent
 from formation.core.model.copies import CopyPolicy
 from formation.core.spec import VolumeSpec
-from formation.node.bulk import SOCKET_NAME
+from formation.node.features.state.bulk import SOCKET_NAME
 from formation.p2p.wire.frames import encode_frame
 from tests.chaos import witness
 from tests.chaos.history import FAILOVER_OFF, Call, Lease, Outcome, Point, Recorder, Rest, Verb

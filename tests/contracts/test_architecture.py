@@ -46,7 +46,7 @@ STATE_PURE = [name for name in MODULES if name.startswith("state/") and not name
 FORMFILE_PURE = [name for name in MODULES if name.startswith("pack/formfile/") and not name.endswith("passwords")]
 PLANNING_PURE = [name for name in MODULES if name.startswith("apps/planning/")]
 OTHER_PURE = """
-    backup/target/verification node/backups/targets/upkeep/findings vmm/copies/runner/own_space
+    backup/target/verification node/features/backups/targets/upkeep/findings vmm/copies/runner/own_space
     core/clock core/codec core/errors core/grants core/histogram core/ids core/intent
     core/event/__init__ core/event/nodes core/event/vms
     core/model/restriction core/model/sharing vmm/allocator/limits vmm/allocator/restriction
@@ -55,8 +55,9 @@ OTHER_PURE = """
     core/model/guest_exec core/units net/config/egress net/config/firewall net/config/ipam net/config/plan
     net/config/ports net/dns/cache net/dns/index net/dns/records net/dns/scope net/dns/wire net/dns/zone net/wireguard/device
     net/ingress/haproxy/config net/ingress/haproxy/plan net/ingress/haproxy/statistics net/ingress/acme_schedule
-    node/apps/docker/documents node/apps/docker/events node/apps/docker/listing node/apps/docker/log_frames
-    node/apps/docker/query node/apps/docker/visibility
+    node/features/docker_api/documents node/features/docker_api/events node/features/docker_api/listing
+    node/features/docker_api/log_frames
+    node/features/docker_api/query node/features/docker_api/visibility
     net/config/visitors net/config/visitor_rules core/spec/visitors
     net/routed/table net/lan/choice net/lan/rules net/containers/lan_plan
     p2p/discovery/mdns_wire p2p/kad/address_filter p2p/kad/lookup p2p/kad/providers p2p/kad/routing_table p2p/kad/wire
@@ -66,11 +67,11 @@ OTHER_PURE = """
     pack/manifest pack/oci/merge pack/oci/runtime_config pack/oci/schema pack/oci/tar pack/provenance pack/reference
     vmm/disks/growth node/queries/full_disks vmm/copies/choice vmm/copies/runner/cadence vmm/machine/start_order
     vmm/allocator/scoring vmm/guest/exit_reason vmm/hypervisor/cloud_hypervisor/wire vmm/hypervisor/pvh
-    node/owner/entries node/owner/notices node/owner/problem node/queries/problems
+    node/owner/entries node/features/notifications/notices node/owner/problem node/queries/problems
     node/queries/probes/topology node/observability/network/ports node/observability/network/risks
     core/trees/databases client/trees/merge core/trees/wire
     vmm/copies/keeping vmm/copies/objects/wire
-    backup/target/history backup/target/location backup/target/pack node/backups/targets/settings
+    backup/target/history backup/target/location backup/target/pack node/features/backups/targets/settings
     vmm/hypervisor/qemu/arguments vmm/hypervisor/qemu/qmp vmm/machine/verbs vmm/plan
     vmm/machine/restart vmm/machine/states vmm/machine/status vmm/machine/steps vmm/machine/transition
 """
@@ -93,18 +94,23 @@ IMPORTERS = {
     "base58": ("core/ids",),
     "pyfastcdc": ("pack/store/chunker",),
     "lz4": ("pack/base/vmlinux", "pack/fs/erofs_content"),
-    "starlette": ("node/api/app",),
-    "hypercorn": ("node/http/connection", "node/http/serving", "node/api/listeners", "node/dashboard/serving"),
+    "starlette": ("node/features/api/app",),
+    "hypercorn": (
+        "node/http/connection",
+        "node/http/serving",
+        "node/features/api/listeners",
+        "node/features/dashboard/serving",
+    ),
     "httpcore": (),
     "httpx": (
-        "node/apps/workflows/transport",
+        "node/features/workflows/transport",
         "client/transport/__init__",
         "client/node",
-        "node/owner/send_worker",
+        "node/features/notifications/send_worker",
         "pack/oci/registry",
         "vmm/hypervisor/cloud_hypervisor/api",
     ),
-    "apprise": ("node/owner/send_worker",),
+    "apprise": ("node/features/notifications/send_worker",),
     "lexicon": ("net/ingress/domains/provider_worker",),
     "tldextract": ("net/ingress/domains/provider_worker",),
     "blake3": ("backup/cipher", "vmm/disks/mirrors/updating"),
@@ -170,7 +176,7 @@ VIOLATIONS = [
     ("node/run", "testing.store", "Packages import only lower layers"),
     ("cli/framework/output", "state.log.op", "The command line reaches the node through its API"),
     ("state/log/op", "state.log.block", "No import cycles"),
-    ("node/features/sleep", "node.features.disks", "Features do not import each other"),
+    ("node/features/sleep", "node.features.volumes", "Features do not import each other"),
     ("node/queries/local", "vmm.plan", "What features share depends on none of them"),
     ("vmm/plan", "vmm.service", "Layers of formation.vmm"),
 ]
@@ -214,7 +220,7 @@ NAMING_RELEASES = (
     "core/config",
     "core/event/",
     "state/machine/members/features",
-    "node/cluster/join_wire",
+    "node/features/cluster/join_wire",
 )
 RELEASE_LITERAL = r'"0\.[1-9]\d*\.0"|\(0, [1-9], 0\)'
 

@@ -1,7 +1,7 @@
 """PostgreSQL on four real nodes keeps every committed row through ordinary outages, and keeps serving through some.
 
 `FORMATION_LONG_OUTAGES=1` makes the outages longer than a lease, and tries every position of the VM's node in the order of
-return. `unit/node/vms/test_durability.py` covers the long outage in virtual time.
+return. `unit/node/features/vms/test_durability.py` covers the long outage in virtual time.
 """
 
 import os

@@ -11,7 +11,7 @@ import pytest
 from formation.api.overview import GET_OVERVIEW
 from formation.cli.demo.machines import Machines
 from tests.e2e.conftest import PROGRAM, Commands
-from tests.unit.node.backups.folders.home import contents, flip, write
+from tests.unit.node.features.backups.folders.home import contents, flip, write
 
 pytestmark = [
     pytest.mark.deep("backups"),

@@ -12,7 +12,7 @@ from formation.cli.demo.machines import Machines
 from formation.vmm.devices.folders.faults import CHECK_INTERVAL_S
 from tests.e2e.conftest import Commands
 from tests.e2e.test_folder_backups import FORMFILE, SETTINGS, output
-from tests.unit.node.backups.folders.home import write
+from tests.unit.node.features.backups.folders.home import write
 
 pytestmark = [
     pytest.mark.deep("guests"),

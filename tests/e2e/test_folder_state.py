@@ -18,8 +18,8 @@ from formation.vmm.devices.folders.hidden import REPLACED
 from formation.vmm.disks.mirrors.service import RETRY_PAUSE_S
 from tests.e2e.conftest import Commands, hypervisors_of, wait_for
 from tests.e2e.test_folder_backups import FORMFILE, SETTINGS, output
-from tests.unit.node.backups.folders.home import write
-from tests.unit.node.backups.folders.test_restic import mounted
+from tests.unit.node.features.backups.folders.home import write
+from tests.unit.node.features.backups.folders.test_restic import mounted
 
 pytestmark = [
     pytest.mark.vm,

@@ -10,7 +10,7 @@ from formation.cli.demo.machines import Machines
 from formation.vmm.devices.folders.hidden import REPLACED
 from tests.debian_packages import prefix_once, unpack
 from tests.e2e.conftest import Commands, wait_for
-from tests.unit.node.backups.folders.home import contents, write
+from tests.unit.node.features.backups.folders.home import contents, write
 from tests.unit.pack.container_images import NEEDS_REGISTRY, Layout, make_tar, member, plain, running_registry
 
 pytestmark = [pytest.mark.deep("backups"), pytest.mark.vm, pytest.mark.processes, pytest.mark.timeout(1800), NEEDS_REGISTRY]

@@ -10,7 +10,7 @@ from tests.e2e.as_user import USER
 from tests.e2e.conftest import Commands
 from tests.e2e.lab_cluster import lab_cluster
 from tests.e2e.test_folder_backups import FORMFILE
-from tests.unit.node.backups.folders.home import write
+from tests.unit.node.features.backups.folders.home import write
 from tests.unit.vmm.guest.containers.test_folder_behaviour import ACCESS_ACL, DEFAULT_ACL, PROBE, Host, acl
 from tests.unit.vmm.real_guest.test_folders import public_path  # noqa: F401
 

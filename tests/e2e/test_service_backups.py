@@ -10,7 +10,7 @@ from formation.cli.demo.machines import Machines
 from formation.core.linux.packages import find_program
 from tests.e2e.conftest import Commands
 from tests.e2e.test_folder_backups import FORMFILE, SETTINGS, output
-from tests.unit.node.backups.folders.home import write
+from tests.unit.node.features.backups.folders.home import write
 
 pytestmark = [pytest.mark.deep("backups"), pytest.mark.vm, pytest.mark.processes, pytest.mark.timeout(1200)]
 COMPOSE = {

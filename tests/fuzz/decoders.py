@@ -24,8 +24,8 @@ from formation.net.dns.wire import Responder
 from formation.net.dns.zone import Zone
 from formation.net.nat import wire as paths
 from formation.net.nat.udp_over_stream import take_datagrams
-from formation.node.bulk import FRAME_SIZE_MAX_BYTES, _NotARequest, _write_request
-from formation.node.proxy.attach import AttachRequest
+from formation.node.features.guest.attach import AttachRequest
+from formation.node.features.state.bulk import FRAME_SIZE_MAX_BYTES, _NotARequest, _write_request
 from formation.node.submit import Accepted
 from formation.p2p.discovery.mdns_wire import decode_packet, encode_answer, encode_query, peers_in, service_name
 from formation.p2p.kad.wire import Kind as Kademlia

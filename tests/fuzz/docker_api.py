@@ -7,12 +7,12 @@ import trio.testing
 
 from formation.core.errors import DecodeError, UsageError
 from formation.core.model.guest_exec import Frame, Kind
-from formation.node.apps.docker.connection import Connection
-from formation.node.apps.docker.listing import list_containers
-from formation.node.apps.docker.query import CONTAINER_FILTERS, Query
-from formation.node.apps.docker.relay import Relay
+from formation.node.features.docker_api.connection import Connection
+from formation.node.features.docker_api.listing import list_containers
+from formation.node.features.docker_api.query import CONTAINER_FILTERS, Query
+from formation.node.features.docker_api.relay import Relay
 from tests.fuzz.documents import refusing
-from tests.unit.node.apps.test_docker_listing import LOG, framed, service
+from tests.unit.node.features.docker_api.test_listing import LOG, framed, service
 
 _TARGET = b'/v1.4/x?all=1&tail=5&since=1.5&filters={"name":["^/w.*|b"],"label":{"a=b":true}}'
 _REQUEST = b"GET %s HTTP/1.1\r\nHost: d\r\n\r\n" % _TARGET

@@ -29,14 +29,14 @@ from formation.core.model.workload.host.access import is_permission, parse_permi
 from formation.core.model.workload.use import DiskFill, VmUse
 from formation.core.workflows.journal import Journal, pack
 from formation.net.rotation.wire import Drain, Drained, Rotation, Watch
-from formation.node.api.disks import DiskPermit
-from formation.node.apps.access.grants import read_shared
-from formation.node.apps.routing import RoutingRequest
-from formation.node.apps.workflows.api import ProgressRequest
-from formation.node.proxy.attach import RunLogRequest
+from formation.node.features.access.grants import read_shared
+from formation.node.features.apps.routing import RoutingRequest
+from formation.node.features.guest.attach import RunLogRequest
+from formation.node.features.images.relay import WorkRequest
+from formation.node.features.vms.migrate import MigratePermit
+from formation.node.features.volumes.disks import DiskPermit
+from formation.node.features.workflows.api import ProgressRequest
 from formation.node.proxy.forward import ForwardedRequest, ForwardedResponse
-from formation.node.proxy.images import WorkRequest
-from formation.node.proxy.migrate import MigratePermit
 from formation.node.queries.probes.dial_back import DialBackRequest
 from formation.node.queries.probes.topology import Link, Paths
 from formation.p2p.wire.rpc import AnswerDecoder, encode_error, encode_response

@@ -27,8 +27,8 @@ from formation.core.files.ignore import parse_ignored
 from formation.core.ids import digest_of
 from formation.core.manifest import read_manifest
 from formation.core.model.images.kernel import parse_banner
-from formation.node.images.context_store import _parse
-from formation.node.images.upload import _unpack
+from formation.node.features.images.context_store import _parse
+from formation.node.features.images.upload import _unpack
 from formation.pack.formfile.formatter import format_formfile
 from formation.pack.formfile.parser import decode_formfile, parse_formfile
 from formation.pack.fs.cpio import directory, read_cpio, regular_file, write_cpio

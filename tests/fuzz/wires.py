@@ -39,10 +39,10 @@ from formation.net.ingress.proxy_header import parse_header
 from formation.net.ingress.tunnel import GuestPort, RoutedPort, Visit
 from formation.net.nat.probe import Kind, Probe, read_probe, write_probe
 from formation.net.nat.wire import PairGrant, PairRequest, StreamRequest
-from formation.node.api.event_query import parse_event_query
-from formation.node.apps.port_checks import PortCheck
-from formation.node.cluster.invitation_api import InvitationRequest
-from formation.node.cluster.join_wire import JoinRequest, JoinResponse
+from formation.node.features.apps.port_checks import PortCheck
+from formation.node.features.cluster.invitation_api import InvitationRequest
+from formation.node.features.cluster.join_wire import JoinRequest, JoinResponse
+from formation.node.http.event_query import parse_event_query
 from formation.p2p.libp2p import yamux
 from formation.p2p.libp2p.gossipsub import take_rpcs
 from formation.p2p.libp2p.gossipsub_control import bounded_control

@@ -40,7 +40,7 @@ BACKGROUND = (
     "tests/wire/",
     "tests/unit/vmm/allocator/",
     "tests/unit/vmm/lifecycle/",
-    "tests/unit/node/copies/",
+    "tests/unit/node/features/copies/",
 )
 # The `formation` fixture gives the tests of these files one cluster. They leave its nodes' settings as they are.
 SHARING_A_CLUSTER = tuple(

@@ -10,7 +10,7 @@ from formation.apps.deploy.data import renaming
 from formation.cli.framework.context import Cli
 from formation.core.errors import ConflictError, DeniedError, UsageError
 from formation.net.access import AllowedAccess
-from formation.node.apps.access.store import AccessStore
+from formation.node.features.access.store import AccessStore
 from formation.node.http.caller import Caller, with_caller
 from tests.sim.command_line import CommandLine
 from tests.sim.nodes.inbox import claim
@@ -199,7 +199,7 @@ def test_lan_does_not_cover_the_address_of_the_apps_own_node(monkeypatch):
         await do(lambda cloud: cloud.apps.allow(APP, "lan"))
         for address, expected in (("192.168.1.2", ["lan"]), ("192.168.1.20", [NAS, "lan"])):
             with monkeypatch.context() as patch:
-                patch.setattr("formation.node.apps.access.api.own_addresses", lambda address=address: (address,))
+                patch.setattr("formation.node.features.access.api.own_addresses", lambda address=address: (address,))
                 await do(up(ON_LAN, yes=True))
             assert allowed(world) == [expected]
 

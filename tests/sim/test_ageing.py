@@ -67,7 +67,7 @@ def test_a_node_forgets_deleted_records_and_the_reports_of_replaced_workflows(mo
             sizes = container_sizes(world[0])
             samples.append((sizes["View._cache"], sizes["WorkflowRunner.logs"]))
 
-    monkeypatch.setattr("formation.node.apps.workflows.runner.REPLACED_LOG_COUNT_MAX", 1)
+    monkeypatch.setattr("formation.node.features.workflows.runner.REPLACED_LOG_COUNT_MAX", 1)
     play_story(story, node_count=1)
     assert all(samples[2])
     assert samples[2] == samples[-1]

@@ -6,9 +6,9 @@ import trio
 from formation.backup.target.entries import TARGETS_VERB
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, UnavailableError, UsageError
 from formation.core.event.volumes import RestoredVolume, VolumesRestored
-from formation.node.backups.targets import sources
-from formation.node.backups.targets.api import TargetApi
-from formation.node.backups.targets.restore_api import RestoreApi
+from formation.node.features.backups.targets import sources
+from formation.node.features.backups.targets.api import TargetApi
+from formation.node.features.backups.targets.restore_api import RestoreApi
 from formation.node.http.route import RouteRequest
 from formation.vmm.disks.retained import Origin
 from tests.sim.nodes.app_backups import restore, rows_of

@@ -10,9 +10,9 @@ from formation.core.errors import DeniedError
 from formation.core.event import VmDesired
 from formation.core.spec import Desired
 from formation.core.units import GIB, MIB
-from formation.node.backups.capture.coordinator import Assignment, run_together
-from formation.node.backups.capture.messages import Task
-from formation.node.backups.targets import points
+from formation.node.features.backups.capture.coordinator import Assignment, run_together
+from formation.node.features.backups.capture.messages import Task
+from formation.node.features.backups.targets import points
 from formation.vmm.copies.runner import staging
 from formation.vmm.guest import freeze
 from tests.sim.backups import run

@@ -17,7 +17,7 @@ from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions,
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.member import Condition, Dependency
 from formation.core.spec import Desired, PortMap, Restart, VolumeSpec, definition_of
-from formation.node.proxy.attach import AttachRequest
+from formation.node.features.guest.attach import AttachRequest
 from formation.vmm.hypervisor.hardware import layer_serial_of
 from tests.sim import machines
 from tests.unit.node.nodes import NO_IMAGE, eventually, requested

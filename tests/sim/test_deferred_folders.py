@@ -11,8 +11,8 @@ from formation.backup.target.record import FolderRepository, FolderSnapshot
 from formation.client.keystore import Signer
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DeniedError, NotFoundError
-from formation.node.backups import folder_tasks
-from formation.node.backups.folder_api import FolderTaskApi
+from formation.node.features.backups import folder_tasks
+from formation.node.features.backups.folder_api import FolderTaskApi
 from formation.node.http.route import RouteRequest
 from tests.sim.nodes.plan import APP
 from tests.sim.test_app_backups import play

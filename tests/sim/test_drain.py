@@ -37,8 +37,8 @@ from formation.vmm.migration.attempts import SHUTDOWN_COUNT_MAX
 from formation.vmm.migration.wire import MOVING_TO
 from tests.runner.tiers import sweep
 from tests.sim.machines import cluster
+from tests.unit.node.features.vms.test_restore import DATA, backups, copied_vm
 from tests.unit.node.nodes import NO_IMAGE, Nodes, advertised, eventually, requested
-from tests.unit.node.vms.test_restore import DATA, backups, copied_vm
 from tests.unit.vmm.fakes import FakePack
 
 pytestmark = pytest.mark.slow

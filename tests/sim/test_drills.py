@@ -9,7 +9,7 @@ from formation.api.overview import GET_OVERVIEW
 from formation.backup.target.drills import EVERY_S, FIRST_DELAY_S, KIND
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.model.workload.clone import drill_name
-from formation.node.backups.drills import disks
+from formation.node.features.backups.drills import disks
 from tests.sim.nodes.app_backups import rows_of
 from tests.sim.nodes.guest import PORT, Guest
 from tests.sim.nodes.plan import APP

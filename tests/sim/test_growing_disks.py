@@ -21,9 +21,9 @@ from formation.vmm.disks.volumes import NamedVolumes
 from formation.vmm.service import disk_grower
 from formation.vmm.service.disk_grower import OVERRUN_REASON
 from tests.sim.machines import cluster
+from tests.unit.node.features.vms import test_restore as copies
+from tests.unit.node.features.vms import test_volumes as volumes
 from tests.unit.node.nodes import USER, eventually
-from tests.unit.node.vms import test_restore as copies
-from tests.unit.node.vms import test_volumes as volumes
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
 

@@ -12,7 +12,7 @@ from formation.core.event import VmDesired
 from formation.core.linux.private_ranges import DEFAULT_MESH_RANGE
 from formation.core.spec import Desired
 from formation.net.config.egress import EgressTarget
-from formation.node.cluster.advertise import UNKNOWN_MEMBER_WAIT_S, propose_ipv4_range
+from formation.node.advertise import UNKNOWN_MEMBER_WAIT_S, propose_ipv4_range
 from formation.node.queries.ipv4 import hidden_networks
 from formation.pack.guest import BUSYBOX_PROGRAM
 from formation.state.change_feed import Level

@@ -17,7 +17,7 @@ from formation.core.model.workload.guest import GuestOptions, ServiceRestart
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.runs import RunOutcome, has_completed
 from formation.core.spec import Cordon, Desired, Restart, VolumeSpec
-from formation.node.proxy.attach import RunLogRequest
+from formation.node.features.guest.attach import RunLogRequest
 from formation.state.change_feed import Level
 from formation.vmm.guest.run_log import RunLog
 from formation.vmm.lifecycle.observer import VmObserver

@@ -7,7 +7,7 @@ from formation.core.errors import ConflictError
 from formation.core.event import SnapshotWished, VolumeGrown
 from formation.core.spec import GROWING_DISK_GIB
 from formation.core.units import GIB
-from formation.node.cluster import proposer
+from formation.node.features.cluster import proposer
 from formation.vmm.disks.live_restore.service import LiveRestores
 from tests.sim.command_line import CommandLine
 from tests.sim.nodes.app_backups import restore, rows_of

@@ -12,9 +12,9 @@ import trio
 
 from formation.backup.target.entries import target_key
 from formation.core.event import ValuePut
+from formation.node.features.notifications.notifier import Destination
 from formation.node.http.caller import LOCAL, Caller, with_caller
 from formation.node.owner.household import Household
-from formation.node.owner.notifier import Destination
 from formation.vmm.devices.folders.offers import Offer
 from tests.sim.nodes.inbox import claim
 from tests.sim.nodes.plan import APP, Plan

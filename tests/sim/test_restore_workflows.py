@@ -8,7 +8,7 @@ from formation.client.node import Client
 from formation.core.intent import parse_intent
 from formation.core.model.activity import KEY_PREFIX, restore_key
 from formation.core.model.workload.workflow import change_name
-from formation.node.apps.workflows.transport import InProcessTransport
+from formation.node.features.workflows.transport import InProcessTransport
 from formation.vmm import secrets
 from formation.vmm.copies import keys
 from tests.sim.nodes.app_backups import restore, rows_of

@@ -13,11 +13,11 @@ from formation.backup.target.pack import ENTRY, parse_pack_name
 from formation.backup.target.record import SavedFolder
 from formation.backup.target.storage import DeletionDeniedError, Directory, TargetFullError
 from formation.core.errors import FormationError, HostError, UnavailableError
-from formation.node.backups.targets.contents import Contents
-from formation.node.backups.targets.service import SWEEP_S
-from formation.node.backups.targets.settings import RETRY_S
-from formation.node.backups.targets.upkeep.repair import Repairs
-from formation.node.backups.targets.upload import Upload
+from formation.node.features.backups.targets.contents import Contents
+from formation.node.features.backups.targets.service import SWEEP_S
+from formation.node.features.backups.targets.settings import RETRY_S
+from formation.node.features.backups.targets.upkeep.repair import Repairs
+from formation.node.features.backups.targets.upload import Upload
 from tests.sim.nodes.app_backups import restore, rows_of
 from tests.sim.nodes.plan import APP
 from tests.sim.test_app_backups import deep, more_rows, play, problems

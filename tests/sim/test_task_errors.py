@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from formation import supervision
-from formation.node.owner.notifier import Destination
+from formation.node.features.notifications.notifier import Destination
 from formation.vmm.leases import Leases
 from tests.sim.nodes.inbox import claim
 from tests.sim.nodes.plan import Plan

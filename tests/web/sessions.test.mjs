@@ -13,7 +13,7 @@ Object.assign(globalThis, {
   fetch: (path) => new Promise((resolve) => requests.push({ path, answer: (value) => resolve(Response.json(value)) })),
 });
 globalThis.navigator ??= {};
-const { signIn } = await import("../../formation/node/dashboard/web/wire.js");
+const { signIn } = await import("../../formation/node/features/dashboard/web/wire.js");
 
 for (const before of [[], [[KEY, "old"]]]) {
   test(`a late response keeps another tab's new session, with ${before.length} stored before`, async () => {

@@ -13,8 +13,8 @@ import pytest
 import trio
 
 from formation.core.event import VmDescribed
-from formation.node.dashboard.serving import listen_for_browsers
-from formation.node.proxy.attach import EXEC_VERB, USAGE_COMMAND
+from formation.node.features.dashboard.serving import listen_for_browsers
+from formation.node.features.guest.attach import EXEC_VERB, USAGE_COMMAND
 from formation.testing.guest_agent import FakeProgram
 from formation.testing.host import FakeVm
 from tests.unit.node.asgi import Client

@@ -32,16 +32,16 @@ from formation.net.nat.wire import (
     WireEndpoint,
 )
 from formation.net.rotation.wire import Drain, Drained, Rotation, Watch
-from formation.node.api.disks import DiskPermit
-from formation.node.apps.routing import RoutingRequest, RoutingResponse
-from formation.node.apps.workflows.api import ProgressRequest
-from formation.node.cluster.join_wire import JoinRequest, JoinResponse
+from formation.node.features.apps.routing import RoutingRequest, RoutingResponse
+from formation.node.features.cluster.join_wire import JoinRequest, JoinResponse
+from formation.node.features.guest.attach import AttachRequest, RunLogRequest, TimedRequest
+from formation.node.features.images.relay import WorkRequest
+from formation.node.features.vms.migrate import MigratePermit
+from formation.node.features.volumes.disks import DiskPermit
+from formation.node.features.workflows.api import ProgressRequest
 from formation.node.owner.entries import Entry as OwnerEntry
 from formation.node.owner.settings import Exchange
-from formation.node.proxy.attach import AttachRequest, RunLogRequest, TimedRequest
 from formation.node.proxy.forward import ForwardedRequest, ForwardedResponse
-from formation.node.proxy.images import WorkRequest
-from formation.node.proxy.migrate import MigratePermit
 from formation.node.queries.probes.dial_back import DialBackRequest, DialBackResponse, Outcome
 from formation.node.queries.probes.topology import Link, Paths
 from formation.node.submit import Accepted

@@ -18,7 +18,7 @@ const slotBits = 16
 // A claim is decided only when it is final.
 const levelFinal = 2
 
-// bulkConnection is one connection to a node's bulk API (formation/node/bulk.py), shared by several clients.
+// bulkConnection is one connection to a node's bulk API (formation/node/features/state/bulk.py), shared by several clients.
 type bulkConnection struct {
 	stream net.Conn
 	outbox chan []byte

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from formation.core.crypto.owner_key import OwnerKey
     from formation.core.manifest import Manifest
     from formation.core.model.join_token import JoinToken, OwnerToken
-    from formation.node.cluster.join_client import Welcome
+    from formation.node.features.cluster.join_client import Welcome
     from formation.node.settings import NodeSettings
 
 _NETWORK_KEY_NAME = "network.key"
@@ -236,7 +236,7 @@ def _existing_manifest(cli: Cli, token: JoinToken, data_dir: Path, key: KeyPair)
 
 def _check_settings(cli: Cli, token: JoinToken, chosen: dict[str, object]) -> NodeSettings:
     """Return the node's settings, or raise UsageError if it would not start."""
-    from formation.node.cluster.join_client import check_listen
+    from formation.node.features.cluster.join_client import check_listen
     from formation.node.observability.logs import set_up_logs
     from formation.node.settings import node_settings
 
@@ -275,7 +275,7 @@ def _ask(
 ) -> Welcome:
     import trio
 
-    from formation.node.cluster.join_client import request_join
+    from formation.node.features.cluster.join_client import request_join
 
     request = partial(request_join, token, node_key=key, name=settings.name, listen=settings.listen)
     try:

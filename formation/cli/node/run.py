@@ -55,7 +55,7 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
 
         import trio
 
-        from formation.node.cluster.state_repair import check_store, repair_after
+        from formation.node.features.cluster.state_repair import check_store, repair_after
         from formation.node.run import run_node
         from formation.node.wiring.adapters import import_libp2p
 
@@ -124,7 +124,7 @@ def _identity(settings: dict[str, Value], config: Path | None) -> Identity:
 
 def repair_state(flags: dict[str, Any], *, config: Path | None, is_alone: bool, is_dry_run: bool) -> dict[str, Any]:
     """Repair a stopped node's store, and return the report. Raises FormationError."""
-    from formation.node.cluster.state_repair import StateRepair
+    from formation.node.features.cluster.state_repair import StateRepair
     from formation.node.settings import node_settings
 
     settings = load_settings(flags, config=config)
@@ -187,7 +187,7 @@ def examine(*, config: Path | None) -> list[ShownFinding]:
 
 def _examine_state(settings: dict[str, Value], config: Path | None) -> list[ShownFinding]:
     """Report a lost key or store, which keeps the node from starting. Other checks report what cannot be read."""
-    from formation.node.cluster.state_repair import check_store
+    from formation.node.features.cluster.state_repair import check_store
     from formation.node.settings import node_settings
 
     identity = _identity(settings, config)

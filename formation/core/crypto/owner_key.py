@@ -1,7 +1,7 @@
 """The account key that a same-owner invitation hands to the new machine. No I/O.
 
 The inviter encrypts it to the invitation's key, and leaves it with its node. That node cannot read it, and the token does not
-contain it. `formation.node.cluster.owner_keys` decides who gets it.
+contain it. `formation.node.features.cluster.owner_keys` decides who gets it.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""What a node does for its owner: it keeps their secret settings, and notifies them of problems."""
+"""What a node knows about its owners: their secret settings, and the problems that it shows them."""

@@ -1,1 +1,1 @@
-"""Requests that another node serves."""
+"""What features share to let another node serve a request."""

@@ -19,12 +19,12 @@ from formation.core.event import VmSlept
 from formation.core.ids import NodeId
 from formation.core.spec import VmRecord
 from formation.core.spec.containers import enclosing_vm_id
+from formation.node.checks.containers import check_may_operate_app_vm
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.proxy.permit import PERMIT_SIZE_MAX_BYTES, read_permit_body, verify_operator_permit
 from formation.node.proxy.relay import find_holder
 from formation.node.queries.local import LocalNode
 from formation.node.queries.vms import VmViews
-from formation.node.sharing.containers import check_may_operate_app_vm
 from formation.releases import release_of
 from formation.vmm.lifecycle.sleeper import REQUEST_S_MAX
 from formation.vmm.service.guest_access import GuestAccess

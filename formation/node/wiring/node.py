@@ -6,19 +6,19 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from formation.core.crypto.keys import KeyPair
-from formation.node.api.app import Application, make_api, serve_forwarded
-from formation.node.api.diagnostics import Diagnostics
-from formation.node.apps.workflows.runner import WorkflowRunner
-from formation.node.backups.targets.service import BackupTargets
-from formation.node.cluster.advertise import Advertiser
-from formation.node.dashboard.server import Dashboard
+from formation.node.advertise import Advertiser
 from formation.node.dispatch import Dispatch
 from formation.node.feature import Feature
-from formation.node.owner.notifier import Notifier
+from formation.node.features.api.app import Application, make_api, serve_forwarded
+from formation.node.features.backups.targets.service import BackupTargets
+from formation.node.features.dashboard.server import Dashboard
+from formation.node.features.guest.attach import Attach
+from formation.node.features.images.relay import ImageRelay
+from formation.node.features.notifications.notifier import Notifier
+from formation.node.features.process.diagnostics import Diagnostics
+from formation.node.features.workflows.runner import WorkflowRunner
 from formation.node.owner.settings import OwnerSettings
-from formation.node.proxy.attach import Attach
 from formation.node.proxy.forward import RequestForwarder
-from formation.node.proxy.images import ImageRelay
 from formation.node.queries.local import LocalNode
 from formation.node.queries.probes.dial_back import DialBacks
 from formation.node.queries.probes.survey import Survey

@@ -15,7 +15,7 @@ import trio
 
 from formation.backup.folders.messages import FolderResult
 from formation.core.errors import FormationError, HostError, NotFoundError
-from formation.node.backups.folders import local, saving
+from formation.node.features.backups.folders import local, saving
 from formation.vmm.devices import passthrough
 from formation.vmm.devices.folders.offers import FolderOffers
 from formation.vmm.disks.mirrors import updating, worker

@@ -26,7 +26,7 @@ def _need_local_space(patch):
         if shutil.disk_usage(folder).free < 8 * GIB:
             raise HostError("no space")
 
-    patch.setattr("formation.node.backups.capture.buffers.check_scratch_space", check)
+    patch.setattr("formation.node.features.backups.capture.buffers.check_scratch_space", check)
 
 
 async def _no_obstacle(*_):

@@ -62,10 +62,10 @@ def run(seed, mutation=None, actions=()):
     async def story(owner):
         owner.other_backups = other_backups
         # Simulated volumes have one block, which would never be worth a precopy. Release 0.3.0 has no such module.
-        if rng.random() < 0.5 and (export := sys.modules.get("formation.node.backups.capture.export")):
+        if rng.random() < 0.5 and (export := sys.modules.get("formation.node.features.backups.capture.export")):
             owner.patch.setattr(export, "SPOOLED_SIZE_MAX_BYTES", 0)
         # Nor would they be too large for a point beside the backup.
-        if rng.random() < 0.7 and (points := sys.modules.get("formation.node.backups.targets.points")):
+        if rng.random() < 0.7 and (points := sys.modules.get("formation.node.features.backups.targets.points")):
             owner.patch.setattr(points, "needs_little_space", lambda *_: False)
         await owner.play(actions)
 

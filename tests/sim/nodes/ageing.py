@@ -9,7 +9,7 @@ from contextvars import ContextVar
 
 import trio
 
-from formation.node.owner.notifier import Destination
+from formation.node.features.notifications.notifier import Destination
 from tests.sim.nodes.guest import PORT
 from tests.sim.nodes.inbox import claim
 from tests.unit.node.nodes import USER

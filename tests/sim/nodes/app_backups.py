@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import trio
 
 from formation.core.spec.containers import mounted_volumes
-from formation.node.backups import imports
-from formation.node.backups.imports import PointImports
-from formation.node.backups.targets import contents
+from formation.node.features.backups.points import imports
+from formation.node.features.backups.points.imports import PointImports
+from formation.node.features.backups.targets import contents
 from formation.pack.oci.layout import BundleFile
 from tests.sim.nodes.faults import Faults
 from tests.sim.nodes.plan import APP, Fault

@@ -4,7 +4,7 @@ import random
 
 import trio
 
-from formation.node.cluster.state_repair import StateRepair
+from formation.node.features.cluster.state_repair import StateRepair
 from tests.sim.stores import HARMLESS, LOSSY, damage, read_files, small_segments, write_address_book, write_files
 from tests.unit.node.nodes import now_ms
 

@@ -6,7 +6,7 @@ import re
 import trio
 
 from formation.core.crypto.ownership import sign_ownership
-from formation.node.owner.notifier import Destination
+from formation.node.features.notifications.notifier import Destination
 from tests.unit.node.nodes import USER
 
 # The share of seeds that have a destination, and end with a long outage.

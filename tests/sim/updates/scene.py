@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from formation.apps.engine import waiting
 from formation.apps.updates import checks, stages
 from formation.core.model.workload.clone import clone_prefix, rehearsal_name
-from formation.node.owner.notifier import Destination
+from formation.node.features.notifications.notifier import Destination
 from tests.sim.nodes.app_backups import rows_of
 from tests.sim.nodes.guest import PORT
 from tests.sim.nodes.inbox import claim

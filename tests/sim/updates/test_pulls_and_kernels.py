@@ -6,7 +6,7 @@ import trio
 from formation.apps.deploy import sources
 from formation.core.model.images.kernel import KernelBuild, KernelChange, VmKernel
 from formation.core.spec.containers import without_containers
-from formation.node.images.kernel import KernelApi
+from formation.node.features.images.kernel import KernelApi
 from tests.sim.nodes.plan import APP
 from tests.sim.updates.registry import workflow_of
 from tests.sim.updates.scene import DB_TAG, WEB, play

@@ -7,7 +7,7 @@ import trio
 from formation.client.node import Client
 from formation.core.intent import parse_intent
 from formation.core.model.activity import KEY_PREFIX
-from formation.node.apps.workflows.transport import InProcessTransport
+from formation.node.features.workflows.transport import InProcessTransport
 
 
 class Interrupted(BaseException):

@@ -60,8 +60,8 @@ from formation.core.model.secret import parse_secrets
 from formation.core.model.vm_networks import Device
 from formation.core.spec import VmSpec
 from formation.net.config.acl import Networks
-from formation.node.api.event_query import parse_event_query
-from formation.node.api.networks import Member, show_networks
+from formation.node.features.mesh.networks import Member, show_networks
+from formation.node.http.event_query import parse_event_query
 from formation.node.http.problem import error_json, problem_json
 from formation.state.machine.specs.vm_changes import changed_spec
 from tests.unit.cli.fake_guest import run_program

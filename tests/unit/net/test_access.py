@@ -6,7 +6,7 @@ from formation.core.share import share_label
 from formation.core.spec import LABEL_COUNT_MAX, LABEL_VALUE_LENGTH_MAX
 from formation.core.spec.access import Kind, advertised_access
 from formation.net.access import AllowedAccess
-from formation.node.apps.access.grants import Grant, with_denied
+from formation.node.features.access.grants import Grant, with_denied
 from formation.state.log.validate import NODE_EVENT_SIZE_MAX_BYTES
 from formation.vmm.devices.folders.offers import OFFER_COUNT_MAX
 from formation.vmm.devices.shares import OFFERED_COUNT_MAX

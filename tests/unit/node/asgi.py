@@ -12,7 +12,7 @@ import trio
 from starlette.types import ASGIApp, Message
 
 from formation.node.http.caller import LOCAL, Caller, with_caller
-from tests.unit.node.api.declared import check_response
+from tests.unit.node.features.api.declared import check_response
 
 # In virtual time, and far longer than any API timeout.
 ANSWER_TIMEOUT_S = 120.0

@@ -22,8 +22,8 @@ from formation.core.ids import AccountId, NodeId
 from formation.core.intent import NONCE_SIZE_BYTES, Intent, SignedIntent, sign_intent
 from formation.core.manifest import Manifest, found_network
 from formation.core.spec import Resources
-from formation.node.api.app import Application
-from formation.node.proxy.attach import PERMIT_VERB
+from formation.node.features.api.app import Application
+from formation.node.features.guest.attach import PERMIT_VERB
 from formation.node.settings import NodeSettings
 from formation.node.wiring.assembly import assemble
 from formation.node.wiring.node import Node

@@ -25,9 +25,9 @@ from formation.core.crypto.keys import KeyPair, write_key_file
 from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError, UsageError
 from formation.core.event import NodeAdmitted
 from formation.core.manifest import found_network
-from formation.node.api.app import _StreamResponse, _wait_disconnect
-from formation.node.api.listeners import remove_stale_socket
-from formation.node.cluster.advertise import Advertiser
+from formation.node.advertise import Advertiser
+from formation.node.features.api.app import _StreamResponse, _wait_disconnect
+from formation.node.features.api.listeners import remove_stale_socket
 from formation.node.http.route import SendBytes
 from formation.node.http.serving import _http_config
 from formation.node.http.token import api_token

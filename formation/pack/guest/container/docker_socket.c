@@ -1,4 +1,4 @@
-/* A container's Docker socket, whose requests the node serves. formation/node/apps/docker/relay.py describes the frames.
+/* A container's Docker socket, whose requests the node serves. formation/node/features/docker_api/relay.py describes the frames.
  *
  * The supervisor holds the listener, and `agent docker-socket` accepts from it only while the node is connected. A client
  * therefore waits during a restart of the node. If it were refused, some proxies would drop all of their routes.

@@ -2,7 +2,7 @@
 
 An approval decides nothing: the committee changes only when a quorum of voters has written the same `committee.proposed`. A
 voter has one such proposal, and only for the next epoch. Approvals are the durable record from which each voter derives its
-proposals (`formation.node.cluster.proposer`), so that several changes can wait at once, across epochs and restarts.
+proposals (`formation.node.features.cluster.proposer`), so that several changes can wait at once, across epochs and restarts.
 
 1. A voter has at most one approval per change. A withdrawal replaces it and stays, so that an older signed motion or an
    invitation does not bring the approval back.

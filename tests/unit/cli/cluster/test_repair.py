@@ -13,8 +13,8 @@ from formation.core.config import load_settings
 from formation.core.crypto.keys import write_key_file
 from formation.core.errors import FormationError, HostError
 from formation.core.manifest import read_manifest
-from formation.node.api.listeners import remove_stale_socket
-from formation.node.cluster.state_repair import check_store
+from formation.node.features.api.listeners import remove_stale_socket
+from formation.node.features.cluster.state_repair import check_store
 from formation.node.http.token import api_token
 from formation.node.settings import node_settings
 from formation.state.store.disk import DiskStore

@@ -10,7 +10,7 @@ import pytest
 from formation.core.codec import decode
 from formation.core.errors import ConflictError
 from formation.core.intent import parse_intent
-from formation.node.proxy.migrate import PERMIT_VERB, MigratePermit
+from formation.node.features.vms.migrate import PERMIT_VERB, MigratePermit
 from tests.unit.cli.fake_node import NODE_1, NODE_2, FakeNode
 
 

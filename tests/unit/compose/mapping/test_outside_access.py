@@ -7,7 +7,7 @@ import pytest
 
 from formation.compose.history import History
 from formation.core.model.workload.guest import GuestOptions
-from formation.node.http.older_clients import for_client
+from formation.node.legacy.older_clients import for_client
 from tests.unit.compose.mapping.apps import load, one, text_of
 
 FILE = """

@@ -14,7 +14,7 @@ from trio.testing import MockClock, memory_stream_pair
 from formation.client.transport.consistency import Consistency
 from formation.core.codec import decode, encode
 from formation.core.event import DelegationGiven, Event, NodeAdmitted, ValuePut, VmDeleted, VmRenamed, event_body
-from formation.node.bulk import _Connection, view_reads
+from formation.node.features.state.bulk import _Connection, view_reads
 from formation.p2p.wire.frames import FrameDecoder, encode_frame
 from formation.state.replica import sync_wire
 from formation.state.service import Level

@@ -28,7 +28,7 @@ from formation.client.node import Client
 from formation.client.transport import discover_node, parse_address
 from formation.core.crypto.keys import KeyPair, write_key_file
 from formation.core.errors import DeniedError, UsageError
-from formation.node.features.api import serve_remote_api
+from formation.node.features.api.feature import serve_remote_api
 from tests.unit.node import nodes as nodes_
 from tests.unit.node.nodes import OTHER, USER, Nodes, running
 from tests.unit.pack.images import HELLO

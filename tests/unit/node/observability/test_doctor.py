@@ -20,7 +20,7 @@ from formation.core.config import load_settings
 from formation.core.crypto.keys import KeyPair, write_key_file
 from formation.core.linux import architecture, host_clock
 from formation.net.nat.nat_type import Nat
-from formation.node.features.network.mesh import udp_finding
+from formation.node.features.mesh.feature import udp_finding
 from formation.node.observability import doctor
 from formation.node.observability.doctor import CHECKS, Finding, Host, Mark, examine_host
 from formation.node.settings import node_settings

@@ -11,9 +11,9 @@ import trio
 from formation.core.clock import Clock
 from formation.core.ids import NodeId
 from formation.node.features.copies import COPY_AGE, COPY_PROGRESS
-from formation.node.features.process import FDS, RSS, STARTED, put_process
-from formation.node.features.vms import DISK_FREE, DISK_STORED, DISK_USED, VM_CPU, VM_MEMORY
-from formation.node.observability.peer_metrics import peers_by_score
+from formation.node.features.peers.metrics import peers_by_score
+from formation.node.features.process.feature import FDS, RSS, STARTED, put_process
+from formation.node.features.vms.feature import DISK_FREE, DISK_STORED, DISK_USED, VM_CPU, VM_MEMORY
 from formation.node.observability.prometheus import CONTENT_TYPE, MetricSnapshot
 from formation.p2p.service import PeerScore
 from tests.unit.node.nodes import running

@@ -17,11 +17,11 @@ from formation.core.event import GrantGiven, VmDesired, VmSleepSet
 from formation.core.grants import Role
 from formation.core.model.guest_exec import Kind
 from formation.core.spec import Desired
-from formation.node.proxy.attach import EXEC_VERB
+from formation.node.features.guest.attach import EXEC_VERB
 from formation.node.proxy.sleep import PROTOCOL, SLEEP_VERB, WAKE_VERB
 from tests.unit.node.asgi import Answer
+from tests.unit.node.features.guest.test_guest_exec import session
 from tests.unit.node.nodes import OTHER, Nodes, advertised, eventually, running
-from tests.unit.node.proxy.test_guest_exec import session
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
 

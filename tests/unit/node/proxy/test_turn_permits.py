@@ -15,8 +15,8 @@ from formation.core.model.guest_exec import READ_NOTES, Kind, Program, start_pay
 from formation.core.model.workload.member import AppMember
 from formation.core.model.workload.workflow import Scope
 from formation.state.change_feed import Level
+from tests.unit.node.features.guest.test_guest_exec import FOLLOWER, Session
 from tests.unit.node.nodes import OTHER, USER, advertised, eventually, requested, running
-from tests.unit.node.proxy.test_guest_exec import FOLLOWER, Session
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
 TURN = KeyPair.generate()

@@ -19,7 +19,7 @@ from formation.core.model.workload.guest import GuestOptions, SharedMount
 from formation.core.model.workload.listeners import listeners_program
 from formation.core.share import ShareSpec
 from formation.core.spec import Desired, FailoverPolicy, PortMap, VolumeSpec, WhenCutOff, definition_of
-from formation.node.proxy.probes import is_probe
+from formation.node.features.guest.probes import is_probe
 from formation.state.machine.accounts import Actor
 from formation.state.machine.workflows.authority import OUT_OF_SCOPE
 from formation.state.machine.workflows.changes import STAND_IN_COUNT_MAX

@@ -11,7 +11,7 @@ from formation.core.event.workflows import WorkflowEnded, WorkflowSaved, Workflo
 from formation.core.model.copies import PointRef
 from formation.core.model.workload.workflow import JOURNAL_SIZE_MAX_BYTES, NeededPoint, NeededSecrets, Scope
 from formation.core.spec import Desired
-from formation.node.images.gc_roots import image_needs
+from formation.node.features.images.gc_roots import image_needs
 from formation.state.checkpoint.tree import BUCKET_COUNT
 from formation.state.machine.accounts import NOT_CURRENT_KEY
 from formation.state.machine.quota import OBJECT_COUNT_MAX, SIZE_BYTES_MAX

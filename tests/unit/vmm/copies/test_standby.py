@@ -18,8 +18,8 @@ from formation.vmm.hypervisor.process.disk_files import blocks_in_use
 from formation.vmm.hypervisor.process.layout import disk_file
 from tests.sim.machines import cluster
 from tests.unit.backup.points import KEYRING, MemoryDisk, block_of, blocks_at, file_of, write
+from tests.unit.node.features.vms.test_restore import backups, commit, copied_vm, standby
 from tests.unit.node.nodes import eventually
-from tests.unit.node.vms.test_restore import backups, commit, copied_vm, standby
 
 
 def content_of(path):

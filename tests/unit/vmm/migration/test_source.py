@@ -1,6 +1,6 @@
 """Live migration and its failures, on nodes that share one process, clock and order.
 
-Migration between real replicas is tested in tests/unit/node/proxy/test_migration.py.
+Migration between real replicas is tested in tests/unit/node/features/vms/test_migration.py.
 """
 
 from __future__ import annotations

@@ -1,1 +1,0 @@
-"""The HTTP API, with one file of routes per resource."""

@@ -1,0 +1,1 @@
+"""The HTTP API, which serves the routes of all other features."""

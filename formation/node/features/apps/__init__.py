@@ -1,0 +1,1 @@
+"""The records of apps, and the routes that deployments need."""

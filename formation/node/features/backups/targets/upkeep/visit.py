@@ -1,0 +1,141 @@
+"""One job's access to the disk that is at a target's location now."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass, field
+from typing import ParamSpec, TypeVar
+
+from formation.backup.store import storage_errors
+from formation.backup.target.history import BackupName, parse_backup_name
+from formation.backup.target.ledger import RECORDS_FOLDER, Ledger
+from formation.backup.target.pack_index import PackIndex
+from formation.backup.target.record import SavedFolder
+from formation.backup.target.repository import Repository
+from formation.backup.target.storage import AbsentTargetError, Storage, read_marker
+from formation.core.errors import UnavailableError
+from formation.node.features.backups.targets.connection import Connection, index_path
+from formation.node.features.backups.targets.entry import Entry
+from formation.node.features.backups.targets.settings import Target
+from formation.node.features.backups.targets.transfers import Transfers
+from formation.node.queries.local import LocalNode
+from formation.vmm.copies.service import Copies
+from formation.vmm.devices.folders.offers import FolderOffers
+from formation.vmm.disks.sets import DiskSets
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+# A disk for each day of the week, and a spare. The index of any further one is built again when it returns.
+DISK_COUNT_MAX = 8
+
+
+@dataclass(slots=True)
+class Visit:
+    """The caller has the entry's turn, and calls `begin` first and after an error."""
+
+    local: LocalNode
+    copies: Copies
+    disk_sets: DiskSets
+    host_folders: FolderOffers | None
+    transfers: Transfers
+    entry: Entry
+    connection: Connection = field(init=False)
+    listed: list[BackupName] = field(default_factory=list)
+    """The records of all writers."""
+    apps: list[str] = field(default_factory=list)
+    """Those of which this node has, or should have, data on the disk."""
+    damaged_snapshots: frozenset[str] = frozenset()
+
+    @property
+    def target(self) -> Target:
+        """The target's present state."""
+        return self.entry.target
+
+    @property
+    def storage(self) -> Storage:
+        """The target's files."""
+        return self.connection.storage
+
+    async def run(self, work: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
+        """Call a blocking function."""
+        return await self.connection.run(work, *arguments, **keywords)
+
+    def report(self, activity: str, done_bytes: int = 0, total_bytes: int = 0) -> None:
+        """Show the progress. The target's name completes `activity`."""
+        self.entry.status = {"activity": f"{activity} {self.target.name}", "done_bytes": done_bytes, "total_bytes": total_bytes}
+
+    async def begin(self) -> None:
+        """Connect, and find out which disk is there and what it has."""
+        self.report("connecting to")
+        self.connection = self.entry.connect()
+        self.entry.update(is_absent=False)
+        try:
+            files = await self.run(self.storage.list, RECORDS_FOLDER)
+            marker = await self.run(read_marker, self.storage)
+        except AbsentTargetError as exc:
+            self.entry.update(is_absent=True)
+            if self.target.access.location.startswith("/"):
+                exc.hint += "; add the target again with --create for a new disk, or with --away 14d if disks take turns"
+            raise
+        if marker != self.target.disk:
+            self._change_disk(marker)
+        self.entry.update(seen_ms=self.local.now_ms())
+        self.listed = sorted(filter(None, map(parse_backup_name, files)))
+        writer = self.target.key.writer
+        own = {name.app for name in self.listed if name.writer == writer}
+        self.apps = sorted(own | await self.run(self._open_cache))
+
+    @asynccontextmanager
+    async def repository(self, app: str) -> AsyncIterator[Repository]:
+        """Open an app's backups."""
+        async with self.connection.packs(app, self.target.key.writer, self.entry.cache) as packs:
+            repository = await self.run(Repository, self.storage, packs, app, self.target.key)
+            if repository.marker != self.target.disk:
+                raise UnavailableError(f"the disk at {self.storage.location} was changed meanwhile", hint="try again")
+            repository.damaged_snapshots = self.damaged_snapshots
+            repository.being_restored = self.transfers.needed(self.target.account, app)
+            self.apps = sorted({*self.apps, app})
+            is_gone = self.local.state.view.app(self.target.account, app) is None
+            if is_gone and not any((name.app, name.writer) == (app, self.target.key.writer) for name in self.listed):
+                await self.run(_forget_if_emptied, repository)
+            yield repository
+
+    async def saved_folders(self) -> tuple[list[SavedFolder], bool]:
+        """Return the folders of all backups, and whether every record could be read. No repository may be open."""
+
+        def read() -> tuple[list[SavedFolder], bool]:
+            listed, key, summaries = self.storage.list(RECORDS_FOLDER), self.target.key, []
+            for app in self.apps:
+                with closing(PackIndex(index_path(self.entry.cache, app, key.writer))) as index:
+                    ledger = Ledger(self.storage, index, app, key, listed)
+                    summaries += [ledger.summary(name) for name in ledger.names()]
+            return [folder for each in summaries if each is not None for folder in each.folders], None not in summaries
+
+        return await self.run(read)
+
+    def _change_disk(self, marker: str) -> None:
+        """Make every app due, including those that are down."""
+        self.entry.update(other_marker="" if marker == self.target.marker else marker, health={}, swept_ms=0)
+        for app in self.target.apps:
+            self.entry.update_result(app, tried_ms=0, removed_release_ms=0, is_too_large=False)
+
+    def _open_cache(self) -> set[str]:
+        """Return the apps that have an index."""
+        cache = self.entry.cache
+        with storage_errors("create", cache):
+            cache.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if self.target.other_marker:
+                others = sorted(set(cache.parent.iterdir()) - {cache}, key=lambda path: path.stat().st_mtime)
+                for path in others[:-DISK_COUNT_MAX]:
+                    shutil.rmtree(path)
+            return {path.name.partition(".")[0] for path in cache.glob(index_path(cache, "*", self.target.key.writer).name)}
+
+
+def _forget_if_emptied(repository: Repository) -> None:
+    """An owner gets rid of a deleted app's backups by deleting all their files, which is no damage."""
+    if not repository.packs.index.packs():
+        for name in repository.backups():
+            repository.ledger.remove(name)

@@ -1,0 +1,1 @@
+"""Access to guests on any node: logs, consoles, commands and secrets."""

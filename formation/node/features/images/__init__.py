@@ -1,0 +1,1 @@
+"""Building, importing, updating and sharing images, and the guests' kernel."""

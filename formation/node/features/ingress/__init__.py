@@ -1,0 +1,1 @@
+"""Published hostnames and ports, and their domains."""

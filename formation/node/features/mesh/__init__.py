@@ -1,0 +1,1 @@
+"""The private network of VMs and devices."""

@@ -1,1 +1,0 @@
-"""The features that connect VMs with each other and with their clients."""

@@ -1,0 +1,1 @@
+"""Messages and heartbeats to the node's owners."""

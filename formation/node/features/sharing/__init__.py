@@ -1,0 +1,1 @@
+"""Sharing this machine between accounts."""

@@ -1,0 +1,1 @@
+"""The API for VMs: their records, their placement and their moves."""

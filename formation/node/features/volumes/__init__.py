@@ -1,0 +1,1 @@
+"""Volumes, and the disks that no VM uses."""

@@ -1,1 +1,0 @@
-"""Sharing machines between accounts."""

@@ -1,0 +1,91 @@
+"""The node's side of actions, with shell scripts in place of the worker. tests/web runs the real one."""
+
+import os
+import pwd
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from formation.core.errors import ConflictError, NotFoundError, UnavailableError, UsageError
+from formation.node.features.dashboard import tasks as module
+from formation.node.features.dashboard import workers
+from formation.node.features.dashboard.sessions import Session
+from formation.node.features.dashboard.tasks import Tasks
+from tests.unit.node.features.dashboard.test_sessions import PHONE
+from tests.unit.node.nodes import eventually
+
+OWNER = replace(PHONE.identity, uid=os.geteuid())
+ASKS = """
+echo '{"question": {"title": "Sure?", "plan": [], "cautions": [], "verb": "Restore"}}'
+read answer; echo '{"result": {"text": "'$answer'"}}'
+"""
+
+
+@asynccontextmanager
+async def running(script):
+    tasks = Tasks(workers.Workers(("sh", "-c", f"read assignment; {script.strip()}"), Path("/nowhere")))
+    async with trio.open_nursery() as nursery:
+        await nursery.start(tasks.run)
+        yield tasks
+        nursery.cancel_scope.cancel()
+
+
+def start(tasks, kind="restore", app="shop", identity=OWNER):
+    return tasks.start(Session(grant=PHONE), identity, {"kind": kind, "app": app})
+
+
+async def test_only_the_same_user_and_key_see_and_answer_a_question():
+    async with running(ASKS) as tasks:
+        task = start(tasks)
+        await eventually(lambda: task.question is not None)
+        for other in (replace(OWNER, uid=OWNER.uid + 1), replace(OWNER, place=OWNER.place | {"account": "did:key:b"})):
+            assert tasks.of(other) == []
+            with pytest.raises(NotFoundError):
+                tasks.answer(other, task.id, is_confirmed=True)
+        tasks.answer(OWNER, task.id, is_confirmed=True)
+        await eventually(lambda: task.result == {"text": "yes"})
+
+
+async def test_a_question_is_declined_by_the_next_action_and_by_time(monkeypatch):
+    async with running(ASKS) as tasks:
+        first = start(tasks)
+        await eventually(lambda: first.question is not None)
+        monkeypatch.setattr(module, "QUESTION_TIMEOUT_S", 0.05)
+        second = start(tasks)
+        with pytest.raises(NotFoundError):
+            tasks.answer(OWNER, first.id, is_confirmed=True)
+        await eventually(lambda: first.result == second.result == {"text": "no"})
+
+
+@pytest.mark.parametrize("script", ["exit 1", "echo nonsense", "echo '{\"result\": 1}'", "yes | tr -d '\\n'"])
+async def test_a_worker_that_fails_is_never_a_success(script):
+    async with running(script) as tasks:
+        task = start(tasks)
+        await eventually(lambda: not task.is_running)
+        assert (task.result, task.error["message"]) == (None, "the dashboard's worker has ended unexpectedly")
+
+
+async def test_actions_are_limited():
+    async with running("read answer") as tasks:
+        for name in ("../shop", "Shop", "", "shop\n"):
+            with pytest.raises(UsageError):
+                start(tasks, app=name)
+        for number in range(module.RUNNING_COUNT_MAX):
+            start(tasks, app=f"shop{number}")
+        with pytest.raises(ConflictError):
+            start(tasks, app="shop0")
+        with pytest.raises(UnavailableError):
+            start(tasks)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run a process as another user")
+async def test_a_worker_has_the_users_rights_and_not_the_nodes_variables(monkeypatch):
+    monkeypatch.setenv("NODE_SECRET", "hunter2")
+    user = pwd.getpwnam("nobody")
+    async with running("""echo '{"result": {"text": "'$(id -u) $(id -G)$NODE_SECRET'"}}'""") as tasks:
+        task = start(tasks, identity=replace(OWNER, uid=user.pw_uid))
+        await eventually(lambda: not task.is_running)
+        assert task.result == {"text": f"{user.pw_uid} {user.pw_gid}"}
