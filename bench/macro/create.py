@@ -25,7 +25,7 @@ from bench.results import LIMIT
 from bench.sheet import Sheet, require
 from formation.cli.demo.local_network import LocalCluster
 from formation.cli.framework.context import Cli
-from formation.cli.vm.guest.exec import run_in_guest
+from formation.cli.guest.exec import run_in_guest
 from formation.core.model.guest_exec import Kind, Program
 from formation.vmm.guest.agent_wire import NONCE_SIZE_BYTES, AgentDecoder, greeting
 from formation.vmm.hypervisor.process.layout import AGENT_SOCKET

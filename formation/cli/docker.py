@@ -18,11 +18,11 @@ from formation.cli.framework.command import command, inherit_options, root
 from formation.cli.framework.completion import complete_images
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
-from formation.cli.image.build import build_image
-from formation.cli.image.tag import tag_image
-from formation.cli.vm.create import create_vm
-from formation.cli.vm.guest.commands import run_in_vm
-from formation.cli.vm.lifecycle import delete_vm, show_logs, start_vm, stop_vm
+from formation.cli.guest.commands import run_in_vm
+from formation.cli.images.build import build_image
+from formation.cli.images.tag import tag_image
+from formation.cli.vms.create import create_vm
+from formation.cli.vms.lifecycle import delete_vm, show_logs, start_vm, stop_vm
 from formation.client.vm_request import random_name
 from formation.client.vms.condition import label_of
 from formation.core.errors import InterruptedByUserError, UsageError

@@ -49,9 +49,9 @@ from formation.state.crdt import Fields, follows
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.apply import State
 from formation.state.machine.claims import Lease
+from formation.state.machine.cluster.features import UNRECORDED_LEVEL, UPGRADE_HINT, needs_version
+from formation.state.machine.cluster.invitations import Invitation
 from formation.state.machine.jobs import read_job
-from formation.state.machine.members.features import UNRECORDED_LEVEL, UPGRADE_HINT, needs_version
-from formation.state.machine.members.invitations import Invitation
 from formation.state.machine.objects import ObjectState
 from formation.state.machine.placement_rules import pin_of, ready_status
 from formation.state.machine.specs.copy_policies import stored_policies

@@ -219,7 +219,7 @@ NAMING_RELEASES = (
     "__init__",
     "core/config",
     "core/event/",
-    "state/machine/members/features",
+    "state/machine/cluster/features",
     "node/features/cluster/join_wire",
 )
 RELEASE_LITERAL = r'"0\.[1-9]\d*\.0"|\(0, [1-9], 0\)'

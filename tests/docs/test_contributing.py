@@ -12,7 +12,7 @@ import trio
 from typer.main import get_command
 
 from formation.cli.framework.command import new_group
-from formation.cli.vm import inspect
+from formation.cli.vms import inspect
 from formation.supervision import start_tasks
 from tests.docs.documents import ROOT
 from tests.unit.cli.fake_node import FakeNode

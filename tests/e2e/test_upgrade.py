@@ -22,7 +22,7 @@ import pytest
 from formation import __version__
 from formation.cli.demo.local_network import LocalCluster, LocalNode
 from formation.core.manifest import read_draft
-from formation.state.machine.members.features import NEWEST_LEVEL
+from formation.state.machine.cluster.features import NEWEST_LEVEL
 from tests.chaos.users import copies_seen_by
 from tests.conftest import NO_HISTORY
 from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for

@@ -26,7 +26,7 @@ from formation.state.consensus import votes as spine_book
 from formation.state.log.block import LaneId
 from formation.state.log.committee import Committee
 from formation.state.log.op import PlainOp
-from formation.state.machine.members.size_gate import SizeGate
+from formation.state.machine.cluster.size_gate import SizeGate
 from formation.state.replica import gossip, lane_table, sync_wire
 from formation.state.replica import proposals as oracle_module
 from formation.state.replica.effects import (

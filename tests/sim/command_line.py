@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import formation.cli
 from formation.cli.actions import follow
 from formation.cli.main import run_command_line
-from formation.cli.vm import migrate
+from formation.cli.vms import migrate
 from formation.client.keystore import Keystore, Signer
 from tests.unit.node.nodes import USER
 

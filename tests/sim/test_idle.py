@@ -11,7 +11,7 @@ from formation.core.event.voters import LEVEL_OBJECT_ID, LevelRaised
 from formation.core.model.copies import CopyPolicy
 from formation.core.spec import FAILOVER_S_DEFAULT, VolumeSpec
 from formation.state.change_feed import Level
-from formation.state.machine.members.features import NEWEST_LEVEL
+from formation.state.machine.cluster.features import NEWEST_LEVEL
 from formation.state.sync.service import INTERVAL_S, REST_S_MAX
 from formation.testing.store import MemoryStore
 from formation.vmm.service.reports import EXPIRY_S

@@ -20,7 +20,7 @@ import formation
 from formation.core.codec import verify_ed25519
 from formation.core.event import DelegationGiven, ValuePut, event_body
 from formation.core.event.voters import LEVEL_OBJECT_ID, LevelRaised
-from formation.state.machine.members.features import NEWEST_LEVEL
+from formation.state.machine.cluster.features import NEWEST_LEVEL
 from formation.state.service import Level, Token, WriteRequest
 from formation.testing.store import MemoryStore
 from tests.sim.machines import cluster

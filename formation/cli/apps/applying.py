@@ -42,7 +42,7 @@ _REMINDER_S = 30.0
 
 def apps_of(cli: Cli) -> Apps:
     """Return the client for apps."""
-    from formation.cli.image.session import image_session
+    from formation.cli.images.session import image_session
     from formation.client.apps.api import Apps
 
     return Apps(cli.client, cli.signer, image_session(cli))
@@ -57,7 +57,7 @@ def parse_timeout_s(text: str | None) -> float | None:
 
 def _print_plan(cli: Cli, plan: AppPlan, *, can_confirm: bool) -> None:
     """Print a plan as the command's result."""
-    from formation.cli.apps.plan_output import plan_lines
+    from formation.cli.actions.plan_output import plan_lines
 
     shown = plan.as_dict(can_confirm=can_confirm)
     if not cli.out.is_for_people:

@@ -10,14 +10,14 @@ import typer
 from formation.cli.apps.applying import Timeout, apps_of, live_progress, parse_timeout_s, print_urls
 from formation.cli.apps.group import group
 from formation.cli.apps.project import find_app_name
+from formation.cli.backups.choice import BACKUP_COLUMNS, From, Machine, describe_backup
+from formation.cli.backups.output import shown_progress
+from formation.cli.backups.points import KeyFile, backups_of, decryption_key
+from formation.cli.backups.targets import ADD_HINT, Credentials, access_of, warn_of_omissions
 from formation.cli.framework.command import Yes, command
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
-from formation.cli.storage.backup import KeyFile, backups_of, decryption_key
-from formation.cli.storage.backup_choice import BACKUP_COLUMNS, From, Machine, describe_backup
-from formation.cli.storage.backup_output import shown_progress
-from formation.cli.storage.backup_target import ADD_HINT, Credentials, access_of, warn_of_omissions
 from formation.client.copies.lookup import time_text
 from formation.core.errors import UsageError
 from formation.core.units import format_count, format_size

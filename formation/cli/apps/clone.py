@@ -11,11 +11,11 @@ from formation.apps.clones.record import describe_clone, describe_expiry
 from formation.cli.apps.applying import Timeout, apps_of, live_progress, parse_timeout_s, print_urls
 from formation.cli.apps.group import group
 from formation.cli.apps.project import find_app_name
+from formation.cli.backups.choice import From, Machine
+from formation.cli.backups.points import KeyFile, backups_of, decryption_key
+from formation.cli.backups.targets import Credentials, access_of
 from formation.cli.framework.command import Yes, command
 from formation.cli.framework.context import Cli
-from formation.cli.storage.backup import KeyFile, backups_of, decryption_key
-from formation.cli.storage.backup_choice import From, Machine
-from formation.cli.storage.backup_target import Credentials, access_of
 from formation.core.errors import UsageError
 from formation.core.model.workload.clone import LIFETIME_S_DEFAULT
 from formation.core.units import parse_duration_s

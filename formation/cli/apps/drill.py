@@ -9,11 +9,11 @@ import typer
 from formation.api.backups import ShownDrill
 from formation.cli.apps.applying import apps_of, live_progress
 from formation.cli.apps.group import group
+from formation.cli.backups.points import backups_of
+from formation.cli.backups.targets import ADD_HINT
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, printable
-from formation.cli.storage.backup import backups_of
-from formation.cli.storage.backup_target import ADD_HINT
 from formation.client.copies.lookup import time_text
 from formation.core.errors import InterruptedByUserError, NotFoundError, UsageError
 

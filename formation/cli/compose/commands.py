@@ -55,8 +55,8 @@ def run_beside_service(
 
     The command gets this standard input, and a terminal if this is one. The exit status is the command's.
     """
-    from formation.cli.vm.guest.copy import running_guest
-    from formation.cli.vm.guest.exec import run_program
+    from formation.cli.guest.copy import running_guest
+    from formation.cli.guest.exec import run_program
     from formation.client.vms.commands import as_service
 
     vm = project.vm(service, index)
@@ -76,7 +76,7 @@ def attach_service(project: Project, service: Service, index: Index = 0) -> int:
 
     The service needs `stdin_open: true`, and keeps running when you detach.
     """
-    from formation.cli.vm.guest.console import attach_to_service
+    from formation.cli.guest.console import attach_to_service
 
     vm = project.vm(service, index)
     options = (vm["spec"].get("guest") or {}).get("container") or {}
@@ -141,8 +141,8 @@ def run_one_off(
     Starts the service's dependencies, but not the service. The command runs in the service's VM, with its volumes and a fresh
     copy of its image. The exit status is the command's.
     """
-    from formation.cli.vm.guest.copy import opened_guest
-    from formation.cli.vm.guest.exec import run_program
+    from formation.cli.guest.copy import opened_guest
+    from formation.cli.guest.exec import run_program
     from formation.client.vms.commands import one_off, parse_mount
 
     project = replace(project, cli=replace(project.cli, quiet=project.cli.quiet or quiet))
@@ -193,7 +193,7 @@ def _prepare(
 
 
 def _program(arguments: Sequence[str], variables: Sequence[str], *, user: str, folder: str, has_tty: bool) -> Program:
-    from formation.cli.vm.guest.exec import terminal_size
+    from formation.cli.guest.exec import terminal_size
     from formation.core.model.guest_exec import Program
 
     has_tty = has_tty and all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout))

@@ -38,7 +38,7 @@ def copy_files(
 
     A stopped service's VM is booted without the service, and stopped again. Files go to all replicas, and come from one.
     """
-    from formation.cli.vm.guest.copy import opened_guest
+    from formation.cli.guest.copy import opened_guest
     from formation.client.vms.commands import service_owner
     from formation.client.vms.copy import CopyRules, archive_out, copy_in, copy_out, extract_in
 

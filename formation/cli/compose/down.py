@@ -48,7 +48,7 @@ def take_down(
     from formation.apps.deploy.services.removal import narrowed, remove_images, remove_services
     from formation.apps.engine.progress import Reporter
     from formation.apps.planning.lifecycle import dependencies_of, reversed_edges
-    from formation.cli.image.session import image_session
+    from formation.cli.images.session import image_session
     from formation.compose.graph import reachable
 
     cli, session, names = project.messages, project.session, set[str]()

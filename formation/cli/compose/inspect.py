@@ -139,7 +139,7 @@ def list_images(project: Project, services: Services = None, quiet: Quiet = Fals
 @verb("top", examples=("formation compose top web",), has_dry_run=True)
 def list_processes(project: Project, services: Services = None) -> int:
     """List the processes of the running services."""
-    from formation.cli.vm.guest.top import show_guest_usage
+    from formation.cli.guest.top import show_guest_usage
 
     vms = [vm for vm in project.vms(services) if state_of(vm) == "running" and (services or not is_auxiliary(vm))]
     status = 0

@@ -131,7 +131,7 @@ def kill_services(
 @verb("pause", examples=("formation compose pause web",))
 def pause_services(project: Project, services: Services = None) -> int:
     """Pause services, keeping their memory."""
-    from formation.cli.vm.lifecycle import pause_vm
+    from formation.cli.vms.lifecycle import pause_vm
 
     vms = [vm for vm in project.vms(services) if vm["phase"] == "running" and (services or not is_auxiliary(vm))]
     return pause_vm(project.messages, [vm["vm_id"] for vm in vms]) if vms else 0
@@ -140,7 +140,7 @@ def pause_services(project: Project, services: Services = None) -> int:
 @verb("unpause", examples=("formation compose unpause web",))
 def resume_services(project: Project, services: Services = None) -> int:
     """Resume paused services."""
-    from formation.cli.vm.lifecycle import resume_vm
+    from formation.cli.vms.lifecycle import resume_vm
 
     ids = [vm["vm_id"] for vm in project.vms(services) if vm["phase"] == "paused"]
     return resume_vm(project.messages, ids) if ids else 0

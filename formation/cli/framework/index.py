@@ -38,7 +38,7 @@ SECTIONS = {
     "Monitoring": {
         "status": _entry("Show node and cluster status.", "node.status"),
         "top": _entry("Watch the cluster in a terminal.", "launchers"),
-        "dashboard": _entry("Open the web dashboard.", "node.dashboard"),
+        "dashboard": _entry("Open the web dashboard.", "dashboard.command"),
         "events": _entry("Show or follow cluster events.", "events"),
         "notify": _entry("Get a message when something fails.", "node.notify"),
         "doctor": _entry("Diagnose this node and its host.", "node.doctor"),
@@ -46,32 +46,34 @@ SECTIONS = {
     },
     "Single VMs": {
         "run": _entry("Run an image in a new VM.", "docker"),
-        "ps": _entry("List VMs.", "vm.lifecycle"),
-        "exec": _entry("Run a command in a VM.", "vm.guest.commands docker"),
-        "logs": _entry("Show a VM's console log.", "vm.lifecycle"),
-        "ssh": _entry("Log in to a VM.", "vm.guest.commands"),
-        "stop": _entry("Stop VMs.", "vm.lifecycle docker"),
-        "start": _entry("Start stopped VMs.", "vm.lifecycle docker"),
+        "ps": _entry("List VMs.", "vms.lifecycle"),
+        "exec": _entry("Run a command in a VM.", "guest.commands docker"),
+        "logs": _entry("Show a VM's console log.", "vms.lifecycle"),
+        "ssh": _entry("Log in to a VM.", "guest.commands"),
+        "stop": _entry("Stop VMs.", "vms.lifecycle docker"),
+        "start": _entry("Start stopped VMs.", "vms.lifecycle docker"),
         "rm": _entry("Delete VMs and their disks.", "docker"),
-        "create": _entry("Create and start a VM.", "vm.create"),
+        "create": _entry("Create and start a VM.", "vms.create"),
         "build": _entry("Build an image from a Formfile or Dockerfile.", "docker"),
     },
     "Resources": {
         "vm": _entry(
             "Manage virtual machines.",
-            "vm.create vm.lifecycle vm.guest.commands vm.inspect vm.resize vm.update "
-            "vm.scale vm.snapshot vm.migrate vm.recover vm.grants",
+            "vms.create vms.lifecycle guest.commands vms.inspect vms.resize vms.update "
+            "vms.scale vms.snapshot vms.migrate vms.recover vms.grants",
         ),
-        "image": _entry("Manage images.", "image.show image.build image.tag image.history image.manage image.import_export"),
-        "kernel": _entry("Update the kernel that VMs boot.", "image.kernel"),
+        "image": _entry(
+            "Manage images.", "images.show images.build images.tag images.history images.manage images.import_export"
+        ),
+        "kernel": _entry("Update the kernel that VMs boot.", "images.kernel"),
         "job": _entry("Inspect and run jobs.", "apps.jobs"),
         "backup": _entry(
             "Manage backups and their targets.",
-            "storage.backup storage.backup_restore storage.backup_files storage.backup_target storage.backup_browse",
+            "backups.points backups.restore backups.files backups.targets backups.browse",
         ),
-        "volume": _entry("Manage volumes that outlive VMs.", "storage.volume storage.volume_files"),
-        "folder": _entry("Offer this machine's directories to apps.", "storage.folder"),
-        "disk": _entry("Manage retained disks.", "vm.disk"),
+        "volume": _entry("Manage volumes that outlive VMs.", "volumes.commands volumes.files"),
+        "folder": _entry("Offer this machine's directories to apps.", "backups.folders"),
+        "disk": _entry("Manage retained disks.", "vms.disk"),
         "net": _entry(
             "Manage VM networks, ingress and connectivity.", "net.check net.path net.networks net.ingress net.devices"
         ),
@@ -82,7 +84,7 @@ SECTIONS = {
     "Accounts and access": {
         "account": _entry("Manage accounts, delegations and recovery.", "account.commands"),
         "key": _entry("Manage account keys.", "account.key"),
-        "grant": _entry("Manage other accounts' access to VMs.", "vm.grants"),
+        "grant": _entry("Manage other accounts' access to VMs.", "vms.grants"),
         "context": _entry("Manage named node addresses.", "node.contexts"),
     },
     "Nodes and clusters": {

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from formation.api.host import ShownFinding
 from formation.api.mesh import Connectivity
 from formation.cli.framework.context import Cli
-from formation.cli.vm.guest.exec import run_in_guest
+from formation.cli.guest.exec import run_in_guest
 from formation.core.errors import FormationError, UnavailableError
 from formation.core.model.dns_alias import Address
 from formation.core.model.guest_exec import Kind

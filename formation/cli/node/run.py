@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from formation.api.host import ShownFinding
-from formation.cli.apps.web import WORKER_COMMAND
+from formation.cli.dashboard import WORKER_COMMAND
 from formation.cli.framework.terminal_text import DataWriter, printable
 from formation.cli.node.deferred_imports import deferred_imports
 from formation.cli.node.deferred_methods import deferred_methods

@@ -12,7 +12,7 @@ from formation.api.state import GET_STATE
 from formation.cli.cluster.peer import LIST_COLUMNS
 from formation.cli.cluster.state import LANE_COLUMNS, STATE_FIELDS
 from formation.cli.framework.output import Column, Shown, record_lines
-from formation.cli.image.show import image_columns
+from formation.cli.images.show import image_columns
 from formation.cli.net.networks import NETWORK_COLUMNS
 from formation.cli.tui.model import Listing, Pane
 from formation.client.node import Client

@@ -36,7 +36,7 @@ from formation.core.model.vm_networks import DEVICE_INFIX, device_id_at
 from formation.releases import Capability
 from formation.state.consensus.membership import CommitteeState
 from formation.state.log.block import ValidatedOp
-from formation.state.machine.members.features import Features
+from formation.state.machine.cluster.features import Features
 from formation.state.machine.object_table import VALUE, VM, ObjectTable
 from formation.state.machine.writers import Writers
 

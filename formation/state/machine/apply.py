@@ -93,18 +93,18 @@ from formation.state.machine.cells.federation import apply_cell_event, import_ac
 from formation.state.machine.cells.root_link import OBJECT_ID as ROOT_ID
 from formation.state.machine.cells.root_link import RootLink
 from formation.state.machine.claims import Claims
+from formation.state.machine.cluster.approvals import Approvals
+from formation.state.machine.cluster.dismissal import nodes_in_use
+from formation.state.machine.cluster.features import UNRECORDED_LEVEL, Features
+from formation.state.machine.cluster.invitations import Invitations
+from formation.state.machine.cluster.rules import MemberRules
+from formation.state.machine.cluster.size_gate import SIZED_EVENTS, SizeGate
 from formation.state.machine.containers.forwarding import Forwarding
 from formation.state.machine.containers.translation import Translation
 from formation.state.machine.copies.rules import CopyRules
 from formation.state.machine.copies.sets import BackupSets
 from formation.state.machine.copies.sets import charge_of as backups_charge_of
 from formation.state.machine.jobs import apply_job_event
-from formation.state.machine.members.approvals import Approvals
-from formation.state.machine.members.dismissal import nodes_in_use
-from formation.state.machine.members.features import UNRECORDED_LEVEL, Features
-from formation.state.machine.members.invitations import Invitations
-from formation.state.machine.members.rules import MemberRules
-from formation.state.machine.members.size_gate import SIZED_EVENTS, SizeGate
 from formation.state.machine.object_table import VALUE, VM, Item, ObjectTable
 from formation.state.machine.objects import ObjectState, author_of
 from formation.state.machine.overlay import Overlay

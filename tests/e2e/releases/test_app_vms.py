@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from formation.core.crypto.keys import KeyPair, write_key_file
-from formation.state.machine.members.features import NEWEST_LEVEL
+from formation.state.machine.cluster.features import NEWEST_LEVEL
 from tests.e2e.conftest import Commands, hypervisors_of, wait_for
 from tests.e2e.releases.test_releases import session as session
 from tests.e2e.releases.test_releases import start_node

@@ -9,7 +9,7 @@ from formation.backup.target.history import NEWEST_COUNT
 from formation.cli.demo.local_network import LocalCluster
 from formation.core.manifest import Draft
 from formation.releases import Capability
-from formation.state.machine.members.features import NEWEST_LEVEL
+from formation.state.machine.cluster.features import NEWEST_LEVEL
 from tests.e2e.conftest import ROOT, Commands, wait_for
 from tests.e2e.releases.test_releases import start_node
 from tests.e2e.test_upgrade import PATIENCE_S, RELEASES, checked_out, feature_level, make_checkpoint

@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 import trio
 
-from formation.cli.cluster.stranded_apps import AppRecovery
+from formation.cli.vms.stranded_apps import AppRecovery
 from formation.client.copies.lookup import time_text
 from formation.core.model.workload.workflow import change_name
 from formation.vmm.copies.runner.cadence import SERVICES_PAUSE_SHARE_MAX

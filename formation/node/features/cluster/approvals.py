@@ -26,8 +26,8 @@ from formation.core.ids import NetworkId, NodeId, node_id_of, public_key_of_node
 from formation.core.intent import FUTURE_MS_MAX, SignedIntent, is_intent_signature_valid, parse_intent
 from formation.core.quorum import byzantine_count_max
 from formation.state.machine.apply import State
-from formation.state.machine.members.approvals import LIFETIME_MS, Approval, seats_after
-from formation.state.machine.members.invitations import Invitation
+from formation.state.machine.cluster.approvals import LIFETIME_MS, Approval, seats_after
+from formation.state.machine.cluster.invitations import Invitation
 
 # How long the voters try one approved change before they prefer the next. Normally a change takes about a second.
 TURN_MS = 15_000

@@ -23,7 +23,7 @@ from formation.node.features.cluster.owner_keys import DIRECTORY_NAME, RESUME_MS
 from formation.node.queries.local import LocalNode
 from formation.p2p.limits.backoff import Backoff
 from formation.state.change_feed import ChangeFilter, Level
-from formation.state.machine.members.invitations import Invitation, Status
+from formation.state.machine.cluster.invitations import Invitation, Status
 
 # Addresses that one node dials. Each costs a connection, or a few packets per retry.
 TARGET_COUNT_MAX = 64

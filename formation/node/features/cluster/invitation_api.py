@@ -27,7 +27,7 @@ from formation.node.identity import read_network_key
 from formation.node.queries.local import LocalNode
 from formation.p2p.limits.rate import Rate
 from formation.state.change_feed import Level
-from formation.state.machine.members.invitations import Invitation
+from formation.state.machine.cluster.invitations import Invitation
 
 PROTOCOL = "/formation/invite/1"
 # A request has about 300 bytes, and an address up to 270 more.

@@ -24,7 +24,7 @@ from formation.p2p.discovery.service import refusal_hint
 from formation.p2p.limits.rate import Rate
 from formation.releases import release_of
 from formation.state.change_feed import Level
-from formation.state.machine.members.invitations import Invitation, Status
+from formation.state.machine.cluster.invitations import Invitation, Status
 
 # Requests per minute; a join takes two. Those without a valid signature are counted apart, so that outsiders cannot use up the
 # budget of invited machines. Telling them apart costs one signature check, which is less than opening the stream.

@@ -23,7 +23,7 @@ from formation.node.features.cluster.readiness import addresses_of, fetch_report
 from formation.node.queries.local import LocalNode
 from formation.node.queries.state import command_of, parse_seat
 from formation.state.consensus.membership import check_seats
-from formation.state.machine.members.approvals import check_motion, seats_after
+from formation.state.machine.cluster.approvals import check_motion, seats_after
 
 # Alternatives listed in one error.
 _NAMED_COUNT_MAX = 4

@@ -29,7 +29,7 @@ from formation.core.ids import NodeId, node_id_of
 from formation.node.features.cluster import join_wire
 from formation.node.http.route import ApiRoute, RouteRequest, check_admin, json_route, parse_body
 from formation.node.queries.local import LocalNode
-from formation.state.machine.members.invitations import Invitation, Status
+from formation.state.machine.cluster.invitations import Invitation, Status
 
 DIRECTORY_NAME = "owner-keys"
 # Requests check the rules themselves, so this only bounds how long a useless file stays.

@@ -31,9 +31,9 @@ from formation.node.queries.local import LocalNode
 from formation.node.writes import write_final
 from formation.releases import release_of
 from formation.state.change_feed import ChangeFilter, Level
-from formation.state.machine.members.approvals import seats_after
-from formation.state.machine.members.features import NEWEST_LEVEL, RECORDED_LEVELS, UPGRADE_HINT, needs_version
-from formation.state.machine.members.invitations import Invitation
+from formation.state.machine.cluster.approvals import seats_after
+from formation.state.machine.cluster.features import NEWEST_LEVEL, RECORDED_LEVELS, UPGRADE_HINT, needs_version
+from formation.state.machine.cluster.invitations import Invitation
 
 log = structlog.get_logger(__name__)
 

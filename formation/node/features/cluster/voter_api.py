@@ -41,8 +41,8 @@ from formation.node.http.route import API_HINT, ApiRoute, RouteRequest, check_ad
 from formation.node.queries.local import LocalNode
 from formation.node.queries.state import StateQueries, command_of
 from formation.node.writes import check_voter, write_final
-from formation.state.machine.members.approvals import APPROVAL_COUNT_MAX, seats_after
-from formation.state.machine.members.features import FIRST_RECORDED_LEVEL, describe_names
+from formation.state.machine.cluster.approvals import APPROVAL_COUNT_MAX, seats_after
+from formation.state.machine.cluster.features import FIRST_RECORDED_LEVEL, describe_names
 
 # A node that has just started connects and catches up within seconds, so wait that long before refusing it.
 READY_WAIT_S = 8.0

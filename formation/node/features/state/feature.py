@@ -26,7 +26,7 @@ from formation.node.queries.stranded import stranded_warnings
 from formation.node.submit import IntentSubmitter
 from formation.p2p.wire.multiaddrs import is_direct
 from formation.state.cell_reader import CellReader
-from formation.state.machine.members.features import describe_names
+from formation.state.machine.cluster.features import describe_names
 from formation.state.store.replacement import damaged_stores
 from formation.supervision import Service
 from formation.vmm.service.conditions import Conditions

@@ -33,7 +33,7 @@ from formation.node.queries.updates import COVERED_KINDS, is_being_updated
 from formation.node.queries.vms import VmViews
 from formation.node.submit import IntentSubmitter
 from formation.releases import Capability
-from formation.state.machine.members.features import describe_names
+from formation.state.machine.cluster.features import describe_names
 from formation.state.service import Level
 from formation.supervision import Service, Task
 from formation.vmm.hypervisor.process.jail import sandbox_warning

@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 
 from formation.apps.deploy import sources
-from formation.cli.apps.plan_output import plan_lines
+from formation.cli.actions.plan_output import plan_lines
 from formation.core.errors import FormationError, HostError
 from formation.core.event.volumes import VolumeAttached, VolumeCreated
 from formation.core.spec import VolumeSpec

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from formation.cli.api import _body
-from formation.cli.vm.secrets import read_secrets
+from formation.cli.vms.secrets import read_secrets
 from formation.client.keystore import Keystore
 from formation.core.config import load_settings
 from formation.core.errors import UsageError

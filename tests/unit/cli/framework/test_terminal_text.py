@@ -17,8 +17,8 @@ from formation.cli.main import run_command_line
 from formation.node.observability.logs import _escape_controls
 from tests.unit.cli import fake_node
 from tests.unit.cli.fake_node import FakeNode
+from tests.unit.cli.guest.test_commands import OWN
 from tests.unit.cli.test_scripts import _SCRIPTS, _set_up
-from tests.unit.cli.vm.guest.test_commands import OWN
 
 # Set the title, clear the screen with a C1 control, hide text, reverse it, overwrite the line, and use rich's markup.
 HOSTILE = "\x1b]0;title\x07\x9b2J\x1b[8m\u202e\r[link=x]"

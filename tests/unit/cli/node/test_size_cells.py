@@ -4,7 +4,7 @@ import pytest
 
 from formation.cli.actions.vm_columns import VM_COLUMNS
 from formation.cli.node.show import NODE_COLUMNS
-from formation.cli.storage.volume import VOLUME_COLUMNS
+from formation.cli.volumes.commands import VOLUME_COLUMNS
 
 SIZING = {"is_cpu_unlimited": True, "is_memory_unlimited": True}
 VM = {"spec": {"vcpus": 1, "memory_mib": 128, "disk_gib": 2, "is_root_growing": True, "sizing": SIZING}}

@@ -10,7 +10,7 @@ from formation.core.event.invitation import LIFETIME_MAX_MS, issue_statement, re
 from formation.core.ids import NetworkId, account_id_of, node_id_of
 from formation.state.consensus.membership import CommitteeState
 from formation.state.machine.apply import State
-from formation.state.machine.members.invitations import ISSUED_COUNT_MAX, KEPT_MS
+from formation.state.machine.cluster.invitations import ISSUED_COUNT_MAX, KEPT_MS
 from formation.state.view import View
 from tests.unit.state.machine.test_addresses import Cluster
 from tests.unit.state.machine.test_apply import word

@@ -16,7 +16,7 @@ from formation.core.event import NodeAdmitted
 from formation.core.event.voters import APPROVAL_OBJECT_ID, MOTION_VERB, VoterApproved
 from formation.node.features.cluster import join_wire
 from formation.state.checkpoint.tree import StateTree
-from formation.state.machine.members.features import NEWEST_LEVEL, RECORDED_LEVELS
+from formation.state.machine.cluster.features import NEWEST_LEVEL, RECORDED_LEVELS
 from formation.state.succession import initial_state, last_state
 from tests.unit.node.features.cluster.test_joining import INVITATION, issue, join
 from tests.unit.node.features.cluster.test_voter_api import cluster

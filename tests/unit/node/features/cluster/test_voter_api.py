@@ -24,7 +24,7 @@ from formation.node.features.cluster import readiness
 from formation.node.features.cluster.proposer import BUSY_POLL_S
 from formation.state.change_feed import Level
 from formation.state.checkpoint.schedule import CHECKPOINT_WANTED_INTERVAL_MS
-from formation.state.machine.members.approvals import APPROVAL_COUNT_MAX, LIFETIME_MS
+from formation.state.machine.cluster.approvals import APPROVAL_COUNT_MAX, LIFETIME_MS
 from tests.unit.node.asgi import Answer, Client, from_elsewhere
 from tests.unit.node.nodes import OTHER, USER, Nodes, advertised, eventually, now_ms
 

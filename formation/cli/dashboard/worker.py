@@ -1,0 +1,58 @@
+"""The process that carries out one assignment for a dashboard session, as the user who has opened that session."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from base64 import urlsafe_b64encode
+from functools import partial
+from pathlib import Path
+
+from formation.api.dashboard import Assignment, Result
+from formation.apps.engine.origins import read_origins
+from formation.cli.dashboard.channel import Channel
+from formation.client.cloud import Cloud
+from formation.client.keystore import Keystore
+from formation.client.node import Client
+from formation.core.errors import DeniedError, FormationError
+
+
+def carry_out(assignment: Assignment, channel: Channel) -> Result:
+    """Open the account's key as the command line does, and do the work."""
+    place = assignment["key"]
+    signer = Keystore(Path(place["key_file"]), place["passphrase_file"]).signer()
+    if signer.account_id != place["account"]:
+        raise DeniedError(f"{place['key_file']} is now the key of another account", hint="sign in again: formation dashboard")
+    cloud = Cloud(Client(assignment["socket"]), lambda: signer)
+    channel.names.read_from(partial(read_origins, cloud.api, signer.account_id))
+    if action := assignment.get("action"):
+        from formation.cli.dashboard.actions import Actions
+
+        return Actions(cloud, channel, action).run()
+    reading = assignment["reading"]
+    if reading["kind"] == "watch":
+        from formation.cli.dashboard.watch import Watch
+
+        Watch(cloud, channel, reading["subject"], shows_files=reading.get("shows_files", False)).run()
+    if reading["kind"] == "permit":
+        return {"text": urlsafe_b64encode(cloud.permit("vm.attach", reading["subject"])).decode()}
+    return {"text": signer.key.public_key.hex()}
+
+
+def main() -> None:
+    """Read the assignment, and end with its result or its error."""
+    assignment: Assignment = json.loads(sys.stdin.readline())
+    channel = Channel()
+    try:
+        channel.send({"result": carry_out(assignment, channel)})
+    except FormationError as exc:
+        channel.send({"error": channel.failure(exc)})
+    except Exception:  # noqa: BLE001 - the node logs the traceback
+        sys.excepthook(*sys.exc_info())
+    # An orderly exit would wait for the thread that reads the input.
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main()

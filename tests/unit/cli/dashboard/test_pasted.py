@@ -1,0 +1,102 @@
+"""The files of an app that is deployed from the dashboard's form."""
+
+import os
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+
+from formation.apps.deploy.data.renaming import origin_of
+from formation.cli.dashboard import pasted
+from formation.cli.dashboard.pasted import PastedProject, may_paste, stored_compose
+from formation.core.errors import UsageError
+
+WEB = "services:\n  web:\n    image: nginx:${TAG}\n    environment: {PASSWORD: '${PASSWORD:?}'}\n"
+
+
+@pytest.fixture
+def directory(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    PastedProject("shop", WEB, "PASSWORD=hunter2\nTAG=1").save()
+    return tmp_path / "formation-apps/shop"
+
+
+def files_in(directory):
+    return {path.name: path.read_text() for path in directory.iterdir()}
+
+
+def test_new_variables_override_the_stored_ones_and_drop_none(directory):
+    project = PastedProject("shop", WEB, "TAG=2")
+    with project.on_trial() as definition:
+        assert definition.services[0].image == "nginx:2"
+    project.save()
+    assert files_in(directory) == {
+        "compose.yaml": WEB,
+        ".env": "PASSWORD=hunter2\nTAG=1\nTAG=2\n",
+        ".env.previous": "PASSWORD=hunter2\nTAG=1\n",
+    }
+    assert {path.stat().st_mode & 0o777 for path in directory.iterdir()} == {0o600}
+
+
+def test_a_plan_that_is_not_confirmed_changes_no_file(directory):
+    before = files_in(directory)
+    with PastedProject("shop", WEB.replace("web", "site"), "PASSWORD=other").on_trial():
+        pass
+    with pytest.raises(UsageError, match="Variables, line 2: "), PastedProject("shop", WEB, "TAG=2\nBROKEN='").on_trial():
+        pass
+    with pytest.raises(UsageError, match="Compose file, line 1: "), PastedProject("blog", "[", "").on_trial():
+        pass
+    assert (files_in(directory), stored_compose("shop"), list(directory.parent.iterdir())) == (before, WEB, [directory])
+
+
+def crash_during_trial(compose, *, after_write_count):
+    """End a process without any clean-up, and return whether it made that many writes."""
+    if pid := os.fork():
+        return os.waitpid(pid, 0)[1] != 0
+    write, numbers = pasted.replace_durably, count(1)
+
+    def write_and_crash(*arguments, **options):
+        write(*arguments, **options)
+        if next(numbers) == after_write_count:
+            os._exit(1)
+
+    try:
+        pasted.replace_durably = write_and_crash
+        with PastedProject("shop", compose, "PASSWORD=unconfirmed").on_trial():
+            pass
+    finally:
+        os._exit(0)
+
+
+@pytest.mark.parametrize("second", range(1, 6))
+@pytest.mark.parametrize("first", range(1, 6))
+def test_crashes_during_plans_lose_no_file_and_keep_no_variable(directory, first, second):
+    before = files_in(directory)
+    for name, write_count in (("one", first), ("two", second)):
+        assert crash_during_trial(WEB.replace("web", name).replace("\n", "\r\n"), after_write_count=write_count)
+        assert stored_compose("shop") == WEB
+    project = PastedProject("shop", WEB, "")
+    with project.on_trial():
+        pass
+    project.save()
+    assert (files_in(directory), list(directory.parent.iterdir())) == (before, [directory])
+
+
+def test_an_edit_by_hand_outlives_a_crash_and_an_open_question(directory):
+    file = directory / "compose.yaml"
+    assert crash_during_trial(WEB.replace("web", "site"), after_write_count=3)
+    file.write_text("# after the crash")
+    project = PastedProject("shop", WEB, "")
+    with project.on_trial():
+        pass
+    assert file.read_text() == "# after the crash"
+    file.write_text("# during the question")
+    project.save()
+    assert files_in(directory)["compose.yaml.previous"] == "# during the question"
+
+
+def test_a_leftover_directory_gives_no_right_to_replace_an_app(directory, tmp_path):
+    def deployed_from(source):
+        return SimpleNamespace(name="shop", releases=[SimpleNamespace(origin=origin_of(source))])
+
+    assert [may_paste(deployed_from(each)) for each in (directory, None, tmp_path / "shop")] == [True, True, False]

@@ -1,0 +1,87 @@
+"""How `vm recover --all` restores the apps that have host folders."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from formation.apps.backups.catalog import CLUSTER
+from formation.apps.engine.arrival import DamagedDataError
+from formation.apps.engine.waiting import ServiceError
+from formation.cli.vms.stranded_apps import AppRecovery
+from formation.core.errors import DecodeError, UnavailableError
+
+FOLDER = {"name": "folder-" + "a" * 24}
+BACKUP_MS, COPY_MS = 2000, 1000
+
+
+class Home(AppRecovery):
+    """Each app has two VMs on the lost node, and a backup that is newer than its copy."""
+
+    def __init__(self, needs, *, without_folders=(), backup_error=None, copy_questions=()):
+        super().__init__(SimpleNamespace(), SimpleNamespace(), self)
+        self.needs, self.without_folders = needs, without_folders
+        self.backup_error, self.copy_questions = backup_error, copy_questions
+        self.running, self.attempts = set(), []
+
+    def _stranded(self):
+        return {vm["vm_id"]: "attic" for vm in self._vms()}
+
+    def _vms(self):
+        spec = {"desired": "running", "volumes": [], "shares": [FOLDER]}
+        names = [(f"{app}-{part}", app) for app in self.needs for part in ("vm", "web")]
+        return [{"vm_id": name, "spec": spec | {"name": name, "app": {"app": app}}} for name, app in names]
+
+    def _own_volumes(self):
+        return []
+
+    def _with_copy(self, item):
+        return item if item.app in self.without_folders else super()._with_copy(item)
+
+    def _recover(self, item):
+        self.running.add(item.app)
+        return item
+
+    def plan_restore(self, app, *, at, source=None):
+        is_copy = source == CLUSTER
+        return SimpleNamespace(
+            name=app,
+            taken_ms=COPY_MS if is_copy else BACKUP_MS,
+            found=SimpleNamespace(source=None if is_copy else "usb"),
+            access=SimpleNamespace(questions=self.copy_questions if is_copy else ()),
+        )
+
+    def apply_restore(self, plan, *, yes):
+        self.attempts.append(plan.name)
+        if self.backup_error and plan.found.source:
+            raise self.backup_error
+        if not self.running.issuperset(self.needs[plan.name]):
+            raise ServiceError("it has no database")
+        self.running.add(plan.name)
+
+    def outcomes(self):
+        return {(item.app, item.problem or item.taken_ms) for item in self.apply(self.plan())}
+
+
+def test_apps_come_back_although_they_need_apps_with_later_names():
+    home = Home({"auth": ["ldap"], "ldap": ["postgres"], "postgres": ["vault"], "vault": []}, without_folders=["vault"])
+    assert home.outcomes() == {("auth", BACKUP_MS), ("ldap", BACKUP_MS), ("postgres", BACKUP_MS), ("vault", 0)}
+
+
+def test_an_app_whose_service_fails_is_tried_again_only_after_a_success_and_keeps_its_newest_data():
+    home = Home({"broken": ["nothing"], "wiki": []})
+    assert home.outcomes() == {("broken", "it has no database"), ("wiki", BACKUP_MS)}
+    assert (home.attempts, home.damage) == (["broken", "wiki", "broken"], {})
+
+
+@pytest.mark.parametrize("error", [DecodeError("bad object"), DamagedDataError("bad object\nIt pauses.")])
+def test_the_copy_replaces_a_damaged_backup(error):
+    home = Home({"auth": ["ldap"], "ldap": []}, backup_error=error)
+    assert home.outcomes() == {("auth", COPY_MS), ("ldap", COPY_MS)}
+    assert home.damage == {"auth": "bad object", "ldap": "bad object"}
+
+
+@pytest.mark.parametrize(
+    ("error", "questions"), [(UnavailableError("failed"), ()), (DecodeError("failed"), ("opens the LAN",))]
+)
+def test_the_copy_is_not_used_while_a_backup_may_still_arrive_or_if_it_needs_a_further_permission(error, questions):
+    assert Home({"wiki": []}, backup_error=error, copy_questions=questions).outcomes() == {("wiki", "failed")}
