@@ -14,7 +14,7 @@ from formation.cli.framework.platforms import NODE_COMMANDS, check_platform
 from formation.core.errors import HostError
 from tests.macos import MODULES, ROOT
 
-CLIENT = ("cli", "client", "compose", "backup", "core", "pack/formfile", "pack/builder/context", "pack/oci/source")
+CLIENT = ("apps", "cli", "client", "compose", "backup", "core", "pack/formfile", "pack/builder/context", "pack/oci/source")
 # Only a node, or a command of NODE_COMMANDS, runs these.
 NODE_ONLY = re.compile(
     r"backup/ext4/confine|cli/(demo/|node/(run|install|unused_|deferred_))"

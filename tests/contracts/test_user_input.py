@@ -7,7 +7,7 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).parents[2] / "formation"
 # These packages read what users write. The others read the node's own files and the kernel's.
-READERS = ("cli/", "client/", "pack/formfile/", "core/config", "core/manifest", "node/settings", "node/identity")
+READERS = ("apps/", "cli/", "client/", "pack/formfile/", "core/config", "core/manifest", "node/settings", "node/identity")
 DIRECT_READ = re.compile(
     r"""\.read_(text|bytes)\(|(?<![\w.])open\(|\.open\((["']r[bt]?["'])?(, )?(encoding.*)?\)|stdin\.(buffer|read)|tomllib"""
 )

@@ -19,7 +19,7 @@ from formation.cli.vms import migrate
 from formation.client.keystore import Keystore, Signer
 from tests.unit.node.nodes import USER
 
-PACKAGES = ("actions", "apps", "compose", "storage", "vm")
+PACKAGES = ("actions", "apps", "backups", "compose", "vms", "volumes")
 
 
 def _inline_thread(target, args=(), **_):

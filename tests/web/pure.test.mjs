@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-const web = "../../formation/node/dashboard/web";
+const web = "../../formation/node/features/dashboard/web";
 const { clean, cut, duration, number, size, withoutEscapes } = await import(`${web}/text.js`);
 const { committee, committeeText, copyOf, emptyModel, listedEvents, passes, phaseOf, rates, withEvents, withLog } = await import(`${web}/model.js`);
 const { EventReader } = await import(`${web}/wire.js`);

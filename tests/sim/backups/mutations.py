@@ -61,17 +61,21 @@ def _in_mirrors(name, value):
 
 
 MUTATIONS = {
-    "no_barrier": ("state", ["back_up"] * 2, _replacing("node.backups.capture.barrier.Barrier._may_continue", lambda *_: True)),
+    "no_barrier": (
+        "state",
+        ["back_up"] * 2,
+        _replacing("node.features.backups.capture.barrier.Barrier._may_continue", lambda *_: True),
+    ),
     "no_freeze": ("state", ["back_up"] * 2, _replacing("vmm.guest.freeze.Freezer._freeze", _nothing)),
     "no_verification": (
         "restores",
         ["damage_target", "back_up"],
-        _replacing("node.backups.targets.upload.verify_app", _nothing),
+        _replacing("node.features.backups.targets.upload.verify_app", _nothing),
     ),
     "oldest_first": (
         "choice",
         ["back_up", "restore_last"],
-        _replacing("client.apps.backups.selection.Selection._position", lambda _, stored: -stored.name.number),
+        _replacing("apps.backups.selection.Selection._position", lambda _, stored: -stored.name.number),
     ),
     "local_space": ("works", ["back_up_on_full_node"], _need_local_space),
     "nothing_essential": (

@@ -37,7 +37,7 @@ MUTATIONS = {
     "leases-never-end": Mutation("once", 1323, {"vmm.leases.Leases._keeps_running": lambda *_: True}),
     "leases-always-end": Mutation("once", 385, {"vmm.leases.Leases._keeps_running": lambda *_: False}),
     "level-falls": Mutation("level", 0, {"state.view.View.proven_level": lambda _: ""}),
-    "never-notified": Mutation("notifies", 18, {"node.owner.notices.Reporter.is_leader": False}),
+    "never-notified": Mutation("notifies", 18, {"node.features.notifications.notices.Reporter.is_leader": False}),
     "damage-ignored": Mutation("repairs", 86, {"vmm.copies.stores.Holding.doubt": lambda _: None}),
     "never-grown": Mutation("grows", 1, {"vmm.disks.growth.device_gib": lambda *_, **__: 0}),
     "never-capped": Mutation("grows", 1, {"vmm.disks.growth.reserved_bytes": lambda *_, **__: 0}),

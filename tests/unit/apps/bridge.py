@@ -9,6 +9,7 @@ from functools import cache, partial
 import httpx
 import trio
 
+import formation.apps
 import formation.client
 from formation.client import node
 from formation.client.cloud import Cloud
@@ -21,7 +22,8 @@ from tests.unit.node.nodes import USER, now_ms
 
 @cache
 def modules_with_time():
-    names = (each.name for each in pkgutil.walk_packages(formation.client.__path__, "formation.client."))
+    packages = (formation.apps, formation.client)
+    names = (each.name for package in packages for each in pkgutil.walk_packages(package.__path__, f"{package.__name__}."))
     return [module for module in map(importlib.import_module, names) if getattr(module, "time", None) is time]
 
 

@@ -29,7 +29,7 @@ from formation.node.advertise import Advertiser
 from formation.node.features.api.app import _StreamResponse, _wait_disconnect
 from formation.node.features.api.listeners import remove_stale_socket
 from formation.node.http.route import SendBytes
-from formation.node.http.serving import _http_config
+from formation.node.http.serving import http_config
 from formation.node.http.token import api_token
 from formation.node.run import _directory_lock, run_node
 from formation.node.settings import NodeSettings
@@ -244,7 +244,7 @@ async def test_a_failed_stream_is_not_terminated_on_the_wire(tmp_path: Path) -> 
     path = tmp_path / "node.sock"
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
-            await nursery.start(partial(serve, app, _http_config(f"unix:{path}"), mode="asgi"))
+            await nursery.start(partial(serve, app, http_config(f"unix:{path}"), mode="asgi"))
             head, body = await ask(path, "/whole")
             assert b"transfer-encoding: chunked" in head.lower()
             assert (b"words" in body, body.endswith(b"0\r\n\r\n")) == (True, True)

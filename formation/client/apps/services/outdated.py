@@ -1,4 +1,4 @@
-"""The path under which version 0.3.0 has offered the result type of `Apps.outdated`."""
+"""A released path of `formation.apps.updates.outdated`."""
 
 from formation.apps.updates.outdated import Status, TagStatus, tag_statuses
 

@@ -1,6 +1,6 @@
 """Reads the requests of older clients, which cannot name app VMs, containers and growing disks, as what they mean. Pure.
 
-No node can change a signed request, so every replica does this when it applies one. See `older_form` and `layout` in
+No node can change a signed request, so every replica does this when it applies one. See `legacy` and `layout` in
 `core.spec`.
 """
 

@@ -55,9 +55,7 @@ def test_ps_imports_no_cryptography() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("line", "unneeded"), [("--help", "framework.command"), ("ps -h", "account"), ("vm show -h", "vm.guest")]
-)
+@pytest.mark.parametrize(("line", "unneeded"), [("--help", "framework.command"), ("ps -h", "account"), ("vm show -h", "guest")])
 def test_other_commands_are_not_imported(line: str, unneeded: str) -> None:
     """Importing all commands takes as long as importing typer."""
     loaded = subprocess.check_output([sys.executable, "-c", _SHOW.format(line.split())], text=True).splitlines()[-1].split()
