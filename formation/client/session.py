@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from formation.client.node import Client, DuplexStream
 
 
-class Session:
+class GuestSession:
     """A command that is running in a guest."""
 
     def __init__(self, stream: DuplexStream) -> None:
@@ -104,7 +104,7 @@ class Session:
 
 
 @contextmanager
-def open_session(client: Client, vm_id: str, program: Program | None, *, permit: bytes) -> Iterator[Session]:
+def open_session(client: Client, vm_id: str, program: Program | None, *, permit: bytes) -> Iterator[GuestSession]:
     """Run a command in a guest on any node. If `program` is None, stream the guest's resource usage instead.
 
     Args:
@@ -115,7 +115,7 @@ def open_session(client: Client, vm_id: str, program: Program | None, *, permit:
     """
     payload = start_payload(program) if program else b""
     with client.duplex(f"/v1/vms/{vm_id}/{'exec' if program else 'use'}", permit=permit) as stream:
-        session = Session(stream)
+        session = GuestSession(stream)
         if program:
             session.send(Kind.START, payload)
         yield session

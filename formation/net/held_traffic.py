@@ -31,7 +31,7 @@ from formation.core.errors import FormationError, HostError
 from formation.core.files.os_errors import host_errors
 from formation.core.linux.syscalls import FilterProgram
 from formation.net.config.visitors import outside_networks
-from formation.net.ingress.target import Target
+from formation.net.ingress.target import GuestAddress
 from formation.net.ingress.tunnel import join
 from formation.net.lease import NicLease, PortForwarder
 from formation.net.linux.blocking import attach_filter, block_clients, drop_count
@@ -243,7 +243,7 @@ async def relay(connection: socket.socket, forwarder: PortForwarder | None) -> N
     try:
         with trio.socket.from_stdlib_socket(connection) as client:
             listener, client_host = client.getsockname(), client.getpeername()[0]
-            guest = await (forwarder.connect_held(listener, client_host) if forwarder else Target(listener).connect())
+            guest = await (forwarder.connect_held(listener, client_host) if forwarder else GuestAddress(listener).connect())
             async with guest:
                 await join(trio.SocketStream(client), guest)
     except (OSError, FormationError) as exc:

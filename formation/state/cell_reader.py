@@ -74,7 +74,7 @@ _logger = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Target:
+class RemoteCluster:
     """A cluster to read from, and the committee trusted for it."""
 
     name: str
@@ -176,7 +176,9 @@ class CellReader:
 
     # ── reading ─────────────────────────────────────────────────────────────────────────────────────────────────
 
-    async def read(self, target: Target, section: str, object_id: str, *, age_ms_max: int | None = AGE_MS_MAX) -> RemoteItem:
+    async def read(
+        self, target: RemoteCluster, section: str, object_id: str, *, age_ms_max: int | None = AGE_MS_MAX
+    ) -> RemoteItem:
         """Read and verify one item from another cluster.
 
         Args:
@@ -209,7 +211,7 @@ class CellReader:
         return mixed[:SERVER_COUNT_MAX]
 
     async def _read_from(
-        self, server: Seat, target: Target, section: str, object_id: str, age_ms_max: int | None
+        self, server: Seat, target: RemoteCluster, section: str, object_id: str, age_ms_max: int | None
     ) -> RemoteItem:
         place = (target.network_id, target.trusted)
         steps = read_item(
@@ -265,7 +267,7 @@ class CellReader:
         """The cells recorded in this node's own cluster."""
         return self._state.replica.state.network_cells
 
-    def root_target(self, manifest: Manifest | None = None) -> Target:
+    def root_target(self, manifest: Manifest | None = None) -> RemoteCluster:
         """Return the root cell: the one in `manifest`, or else the one configured for this cluster.
 
         Raises:
@@ -282,7 +284,7 @@ class CellReader:
                     "sets it permanently"
                 ),
             )
-        return Target(name="the root", network_id=root.network_id, trusted=root.committee, servers=root.addresses())
+        return RemoteCluster(name="the root", network_id=root.network_id, trusted=root.committee, servers=root.addresses())
 
     async def find(self, name: str, *, root: Manifest | None = None, age_ms_max: int | None = AGE_MS_MAX) -> FoundCell:
         """Find a cell's record in this node's final state, or else read it from the root cell.
@@ -306,7 +308,7 @@ class CellReader:
         value = decode(proven.item.value, list, what="the cell's record")
         return FoundCell(RecordedCell(name, load_record(value)), proven)
 
-    async def newest_links(self, target: Target) -> RemoteItem:
+    async def newest_links(self, target: RemoteCluster) -> RemoteItem:
         """Fetch a cluster's committee changes since the trusted committee, at any checkpoint age. Raises like `read`."""
         return await self.read(target, "spine", "", age_ms_max=None)
 
@@ -328,12 +330,14 @@ class CellReader:
         return AccountImported(links=found.links, checkpoint=found.checkpoint, item=found.proof)
 
 
-def target_of_manifest(manifest: Manifest, *, name: str = "") -> Target:
+def target_of_manifest(manifest: Manifest, *, name: str = "") -> RemoteCluster:
     """Return a target that trusts the cluster's founders."""
     servers = tuple(Seat(voter.name, voter.public_key, manifest.addresses_of(voter)) for voter in manifest.voters)
-    return Target(name=name or manifest.name, network_id=manifest.network_id, trusted=founders_of(manifest), servers=servers)
+    return RemoteCluster(
+        name=name or manifest.name, network_id=manifest.network_id, trusted=founders_of(manifest), servers=servers
+    )
 
 
-def target_of_cell(cell: RecordedCell) -> Target:
+def target_of_cell(cell: RecordedCell) -> RemoteCluster:
     """Return a target that trusts the committee in the cell's record."""
-    return Target(name=cell.name, network_id=cell.record.network_id, trusted=cell.record.committee, servers=cell.servers)
+    return RemoteCluster(name=cell.name, network_id=cell.record.network_id, trusted=cell.record.committee, servers=cell.servers)

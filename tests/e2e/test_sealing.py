@@ -17,7 +17,7 @@ import pytest
 import formation.client
 from formation.apps.engine.gate import await_closed_gate, await_open_gate
 from formation.apps.engine.http_status import AnswerKind, HttpAnswer, probe_http
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.client.keystore import Signer
 from formation.core.crypto.keys import KeyPair
 from formation.core.event.workflows import WorkflowEnded, WorkflowSaved, WorkflowStarted
@@ -82,7 +82,7 @@ class World:
         run(self.host, "ip", "addr", "replace", resolver[0], "dev", "lo")
         self._repeat(self._resolve, self.listen(self.host, *resolver, socket.SOCK_DGRAM))
         cloud = formation.client.connect(str(network.nodes[0].socket), account_key=network.folder / "account.key")
-        self.session = Session(cloud.api, lambda: cloud.signer, "shop")
+        self.session = AppSession(cloud.api, lambda: cloud.signer, "shop")
 
     def listen(self, namespace: Path, address: str, port: int, kind: int = socket.SOCK_STREAM) -> socket.socket:
         server = self.stack.enter_context(open_socket(namespace, socket.AF_INET, kind))
@@ -204,7 +204,7 @@ def test_a_closed_gate_lets_nothing_in_or_out(tmp_path: Path, user: str, mesh: s
         if has_mesh:
             shop.formation("vm", "create", "echo", "other", "--no-publish", "--network", web["spec"]["networks"][0])
         key, update = KeyPair.generate(), {"name": update_name("shop"), "workflow_id": "1"}
-        runner = Session(session.api, lambda: Signer(session.owner, key), "shop")
+        runner = AppSession(session.api, lambda: Signer(session.owner, key), "shop")
         unclaimable = {"kind": "update", "request": b"", "scope": Scope(), "nodes": (), "admits_own_nodes": False}
         session.submit(WorkflowStarted(**update, **unclaimable, app="shop", key=key.public_key), session.owner)
 

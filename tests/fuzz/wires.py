@@ -90,7 +90,7 @@ def _take_yamux(data: bytes) -> None:
     for size in (len(data) + 1, 5):
         sent: list[bytes] = []
         channels: list[yamux.Channel] = []
-        session = yamux.Session(is_initiator=False, send=sent.append, on_accept=channels.append)
+        session = yamux.YamuxSession(is_initiator=False, send=sent.append, on_accept=channels.append)
         channels.append(session.open())
         for at in range(0, len(data), size):
             session.receive(data[at : at + size])

@@ -5,7 +5,7 @@ import pytest
 
 from formation.apps.backups import folders
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.backup.folders.messages import FOLDER_VERB, DeferredRequest, FolderRequest, FolderResult, FolderTask
 from formation.backup.target.record import FolderRepository, FolderSnapshot
 from formation.client.keystore import Signer
@@ -30,7 +30,7 @@ def request_for(node_id):
 
 
 def session_of(cloud, key=USER):
-    return Session(cloud.api, lambda: Signer(key.account_id, key), APP)
+    return AppSession(cloud.api, lambda: Signer(key.account_id, key), APP)
 
 
 def test_it_outlasts_a_restart_runs_once_for_its_account_and_expires(monkeypatch):

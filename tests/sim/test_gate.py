@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from formation.apps.engine.gate import await_closed_gate, await_open_gate
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.client.keystore import Signer
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, HostError, UnavailableError
@@ -22,7 +22,7 @@ KEY, UPDATE = KeyPair(bytes(32)), {"name": update_name(APP), "workflow_id": "1"}
 def close(cloud):
     unclaimable = {"kind": "update", "request": b"", "scope": Scope(), "nodes": (), "admits_own_nodes": False}
     cloud.submit(WorkflowStarted(**UPDATE, **unclaimable, app=APP, key=KEY.public_key), USER.account_id)
-    runner = Session(cloud.api, lambda: Signer(USER.account_id, KEY), APP)
+    runner = AppSession(cloud.api, lambda: Signer(USER.account_id, KEY), APP)
     runner.submit(WorkflowSaved(**UPDATE, is_changing=True), USER.account_id)
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from formation.api.apps import NodeAccess, ShownAccess
 from formation.apps.access.permissions import change_access, connected_node, get_access, how_to_allow
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Problem
 from formation.compose.definition import AccessRequest
@@ -84,7 +84,7 @@ def needs_of_release(services: Iterable[ServiceRelease]) -> list[Need]:
 
 
 def plan_access(
-    session: Session,
+    session: AppSession,
     needs: Sequence[Need],
     observed: Observed,
     placement: Mapping[str, Collection[str]],
@@ -109,7 +109,7 @@ def plan_access(
     return planner.finish()
 
 
-def apply_access(session: Session, plan: AccessPlan, report: Reporter) -> bool:
+def apply_access(session: AppSession, plan: AccessPlan, report: Reporter) -> bool:
     """Allow what a confirmed plan lists, warn about the rest, and return whether anything has changed."""
     for warning in plan.warnings:
         report("warning", "", warning)
@@ -122,7 +122,7 @@ def apply_access(session: Session, plan: AccessPlan, report: Reporter) -> bool:
 
 class _Planner:
     def __init__(
-        self, session: Session, shown: ShownAccess | None, node_ids: Collection[str], *, is_other_project: bool
+        self, session: AppSession, shown: ShownAccess | None, node_ids: Collection[str], *, is_other_project: bool
     ) -> None:
         self._session, self._plan = session, AccessPlan()
         self._lacking: list[str] = []

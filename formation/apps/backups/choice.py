@@ -14,7 +14,7 @@ from formation.apps.backups.points import ClusterPoints
 from formation.apps.backups.readers import NodeReader
 from formation.apps.backups.selection import Choice, Selection, Wanted, point_questions
 from formation.apps.engine.arrival import read_progress
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.backup.target.record import WriterKey
 from formation.client.backups.credentials import find_access
 from formation.client.backups.targets import Targets
@@ -33,7 +33,7 @@ LIFETIME_MS = 3 * 86_400_000
 class Finder:
     """Searches one source, which may be `CLUSTER`, or with None all that the connected node has."""
 
-    def __init__(self, session: Session, source: Source | None, key: KeyPair) -> None:
+    def __init__(self, session: AppSession, source: Source | None, key: KeyPair) -> None:
         self.targets: list[str] = []
         """The connected node's targets that were searched."""
         self._session, self._key, self._client = session, key, Targets(session.api, lambda: session.signer)
@@ -174,12 +174,12 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True):
     replaced: Replaced | None = None
 
 
-def remember(session: Session, attempt: Attempt | None) -> None:
+def remember(session: AppSession, attempt: Attempt | None) -> None:
     """Record an attempt, or forget the last one."""
     session.put(restore_key(session.name), None if attempt is None else msgspec.json.encode(attempt))
 
 
-def last_attempt(session: Session) -> Attempt | None:
+def last_attempt(session: AppSession) -> Attempt | None:
     """Return what `remember` has recorded."""
     with suppress(NotFoundError, msgspec.DecodeError):
         found = session.api.fetch(GET_VALUE, query={"account": session.owner, "key": restore_key(session.name)})
@@ -187,7 +187,7 @@ def last_attempt(session: Session) -> Attempt | None:
     return None
 
 
-def unfinished(session: Session) -> Attempt | None:
+def unfinished(session: AppSession) -> Attempt | None:
     """Return the attempt that the same command would resume. It has `replaced` only if the app is to keep its data."""
     if (attempt := last_attempt(session)) is None:
         return None

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from formation.api.restores import FETCH_APP_BACKUP, DamagedFile, FetchBackupLine
 from formation.apps.backups.plan import RestorePlan
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.backup.target.record import SavedVolume
 from formation.backup.target.restore_messages import FetchBackup, WantedVolume
 from formation.client.backups.api import Backups
@@ -36,7 +36,7 @@ class Fetch:
     """
 
     def __init__(
-        self, session: Session, plan: RestorePlan, report: Reporter, stored_as: Mapping[str, str] | None = None
+        self, session: AppSession, plan: RestorePlan, report: Reporter, stored_as: Mapping[str, str] | None = None
     ) -> None:
         self._stored_as = stored_as or {}
         self.damaged_files: list[DamagedFile] = []
@@ -127,7 +127,7 @@ class Fetch:
         return PointRef(set_id, 1)
 
 
-def from_cluster(session: Session, plan: RestorePlan, kept: ExitStack | None = None) -> list[RestoredVolume]:
+def from_cluster(session: AppSession, plan: RestorePlan, kept: ExitStack | None = None) -> list[RestoredVolume]:
     """Return the points of a backup that is within the cluster. They are not pruned until `kept` is closed."""
     client, restored = Backups(session.api, lambda: session.signer), []
     for volume in plan.volumes:

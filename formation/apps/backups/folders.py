@@ -20,7 +20,7 @@ from formation.api import Operation
 from formation.api.apps import DEFER_FOLDER_TASK, LIST_FOLDERS, RUN_DEFERRED_FOLDER_TASK, FolderTaskLine
 from formation.apps.backups.catalog import Found
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.backup.folders.choice import MountedFolder, mounted_folders
 from formation.backup.folders.messages import (
@@ -108,7 +108,7 @@ class FolderRestorePlan:
 
 
 def plan_folder_restore(
-    session: Session,
+    session: AppSession,
     found: Found,
     services: Sequence[ServiceRelease],
     observed: Observed,
@@ -147,14 +147,14 @@ def plan_folder_restore(
     )
 
 
-def stage_folders(session: Session, plan: FolderRestorePlan, report: Reporter) -> None:
+def stage_folders(session: AppSession, plan: FolderRestorePlan, report: Reporter) -> None:
     """Fetch the files into hidden directories of their folders, which are created if need be. The app may still be running."""
     for step in (each for each in plan.steps if each.request.task.snapshots):
         with report.task("", f"fetched the files of {step.path}"):
             _run(session, step.path, step.request, "stage", _progress(report, step.path))
 
 
-def include_folders(session: Session, plan: FolderRestorePlan) -> None:
+def include_folders(session: AppSession, plan: FolderRestorePlan) -> None:
     """Go on backing up the folders that were being backed up, unless the account has chosen otherwise."""
     if plan.included:
         for share in sorted(set(plan.included) - folder_choices(session.api, session.owner).keys()):
@@ -164,7 +164,7 @@ def include_folders(session: Session, plan: FolderRestorePlan) -> None:
             choose_kind(session, share, plan.kinds[share])
 
 
-def defer_placing(session: Session, plan: FolderRestorePlan, node_id: str) -> tuple[Placing, ...]:
+def defer_placing(session: AppSession, plan: FolderRestorePlan, node_id: str) -> tuple[Placing, ...]:
     """Leave the placing of the files, and the offers after it, with the connected node, which has this id."""
     placings = []
     for step in plan.steps:
@@ -177,7 +177,7 @@ def defer_placing(session: Session, plan: FolderRestorePlan, node_id: str) -> tu
     return tuple(placings)
 
 
-def place_deferred(session: Session, placing: Placing, report: Reporter) -> list[str]:
+def place_deferred(session: AppSession, placing: Placing, report: Reporter) -> list[str]:
     """Put a folder's files in place while the app is stopped, unless that is done. Return the paths of the damaged files."""
     started_s, on_progress = time.monotonic(), _progress(report, "a host folder")
     result = _request(session, RUN_DEFERRED_FOLDER_TASK, placing.task, placing.task.digest, on_progress)
@@ -185,7 +185,7 @@ def place_deferred(session: Session, placing: Placing, report: Reporter) -> list
 
 
 def _request(
-    session: Session, operation: Operation[FolderTaskLine], body: object, digest: str, on_progress: OnProgress | None
+    session: AppSession, operation: Operation[FolderTaskLine], body: object, digest: str, on_progress: OnProgress | None
 ) -> FolderResult:
     lines = start_job(session.api, operation, body=[msgspec.json.encode(body)], permit=session.permit(FOLDER_VERB, digest))
     return msgspec.convert(await_line(lines, "result", on_progress)["result"], FolderResult)
@@ -209,7 +209,7 @@ def _report_placed(result: FolderResult, report: Reporter, *, overwrites: bool, 
 
 
 class _Planner:
-    def __init__(self, session: Session, found: Found, observed: Observed, *, mode: str, salvages: bool) -> None:
+    def __init__(self, session: AppSession, found: Found, observed: Observed, *, mode: str, salvages: bool) -> None:
         self._session, self._found, self._observed, self._mode, self._salvages = session, found, observed, mode, salvages
         self.questions: list[str] = []
         self.notes: list[str] = []
@@ -413,7 +413,7 @@ def _kept_text(path: str, result: FolderResult) -> str:
     return f"{path} keeps {changed} that changed since the backup; to replace them, add --folders overwrite"
 
 
-def _run(session: Session, path: str, request: FolderRequest, action: str, on_progress: OnProgress | None) -> FolderResult:
+def _run(session: AppSession, path: str, request: FolderRequest, action: str, on_progress: OnProgress | None) -> FolderResult:
     account = Account(session.api, lambda: session.signer)
     try:
         return run_folder_task(account, replace(request, task=replace(request.task, action=action)), on_progress)

@@ -21,7 +21,7 @@ from formation.apps.backups.selection import Wanted, parse_at
 from formation.apps.backups.workflow import KIND, RestoreRequest
 from formation.apps.engine.placement import plan_with_placement
 from formation.apps.engine.records import get_workflow
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.workflows import UPDATE_POLL_S, UPDATE_SILENCE_S_MAX, running_change
 from formation.apps.planning.conflicts import shared_ports
 from formation.apps.planning.data_progress import reported_progress
@@ -149,7 +149,7 @@ class RestorePlan:
 
 
 def plan_restore(
-    session: Session,
+    session: AppSession,
     source: Source | None,
     at: str | None,
     key: KeyPair,
@@ -227,7 +227,7 @@ def _after_attempt(plan: RestorePlan, last: Attempt | None) -> RestorePlan:
     return dataclasses.replace(plan, questions=(*plan.questions, question))
 
 
-def _await_update(session: Session) -> None:
+def _await_update(session: AppSession) -> None:
     """Give an unattended update time to end, because it changes the app's releases and points. A plan never interrupts it."""
     deadline_s = time.monotonic() + UPDATE_SILENCE_S_MAX
     while time.monotonic() < deadline_s:
@@ -237,7 +237,7 @@ def _await_update(session: Session) -> None:
         time.sleep(UPDATE_POLL_S)
 
 
-def _for_volumes(session: Session, plan: RestorePlan, here: str, given: Sequence[str]) -> RestorePlan:
+def _for_volumes(session: AppSession, plan: RestorePlan, here: str, given: Sequence[str]) -> RestorePlan:
     """Complete a plan that restores only some volumes."""
     observed, questions = plan.observed, list(plan.questions)
     names = sorted({find_volume(plan.found.backup, name).name for name in given})
@@ -260,7 +260,7 @@ def _for_volumes(session: Session, plan: RestorePlan, here: str, given: Sequence
     return dataclasses.replace(plan, questions=tuple(questions), homes=homes, target=target, is_partial=True)
 
 
-def _for_app(session: Session, plan: RestorePlan, here: str, architecture: str) -> RestorePlan:
+def _for_app(session: AppSession, plan: RestorePlan, here: str, architecture: str) -> RestorePlan:
     """Complete a plan that restores the backup's release with all its volumes."""
     found, key, observed, questions = plan.found, plan.key, plan.observed, list(plan.questions)
     backup, secrets = found.backup, dict[str, bytes]()
@@ -403,7 +403,7 @@ def with_secrets(service: ServiceRelease, found: Found, key: KeyPair, owner: str
     )
 
 
-def _check(session: Session, target: Target, observed: Observed, replaced: Observed, pending: Collection[str] = ()) -> None:
+def _check(session: AppSession, target: Target, observed: Observed, replaced: Observed, pending: Collection[str] = ()) -> None:
     if target.services:
         event_of(target, observed, session.signer.key, origin="")
     members = replaced.members()
@@ -423,7 +423,7 @@ def _check(session: Session, target: Target, observed: Observed, replaced: Obser
         raise ConflictError(f"cannot restore {session.name}: {problems[0].message}", hint=problems[0].hint)
 
 
-def _choose_nodes(session: Session, target: Target, observed: Observed, here: str, architecture: str) -> dict[str, str]:
+def _choose_nodes(session: AppSession, target: Target, observed: Observed, here: str, architecture: str) -> dict[str, str]:
     """Keep each volume on its node. Otherwise prefer the connected one, which needs no second transfer."""
     nodes = [row for row in session.nodes() if row["live"] and row["hypervisor"] and row["cordon"] == Cordon.OPEN]
     free = {row["node_id"]: row["capacity"]["memory_mib"] - row["promised"]["memory_mib"] for row in nodes}

@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection, Iterator
 
 from formation.api.backups import ShownBackups, ShownPoint
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.backup.target.record import AppBackup, SavedVolume
 from formation.client.backups.api import Backups
@@ -21,7 +21,7 @@ from formation.core.spec.service_backups import APP_BACKUP_NAME
 class ClusterPoints:
     """Finds those backups."""
 
-    def __init__(self, session: Session, observed: Observed, key: KeyPair) -> None:
+    def __init__(self, session: AppSession, observed: Observed, key: KeyPair) -> None:
         self._observed, self._key, self._backups = observed, key, Backups(session.api, lambda: session.signer)
         self._catalog = Resolver(session.api, session.owner).catalog()
         self._unused = {row["name"] for row in session.volumes() if row["state"] in ("new", "attaching") and not row["node_id"]}

@@ -22,7 +22,7 @@ from formation.apps.engine.deployer import Deployer, SupersededError
 from formation.apps.engine.removal import mark_removed
 from formation.apps.engine.request import ReleaseRequest, release_request
 from formation.apps.engine.rollout import LAST_RETURN_WAIT_S, RETURN_POLL_S, RETURN_WAIT_S, Rollout
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.turn import Turn
 from formation.apps.planning.containers import detach_volumes
 from formation.apps.planning.observed import Observed, ObservedVm, service_of
@@ -103,7 +103,7 @@ class Replacement:
         turn: Turn,
         request: ReplacementRequest,
         *,
-        session: Session | None = None,
+        session: AppSession | None = None,
         journal: Journal | None = None,
         while_stopped: Callable[[], object] = lambda: None,
         needed_nodes: Collection[str] = (),
@@ -265,7 +265,7 @@ class _Swap:
     def __init__(
         self,
         turn: Turn,
-        session: Session,
+        session: AppSession,
         journal: Journal,
         volumes: Sequence[RestoredVolume],
         *,

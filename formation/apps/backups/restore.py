@@ -30,7 +30,7 @@ from formation.apps.engine.arrival import DamagedDataError, StalledDataError, aw
 from formation.apps.engine.deployer import SupersededError
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.scopes import change_scope
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.turn import Turn
 from formation.apps.engine.waiting import ServiceError
 from formation.apps.engine.workflows import attach, carry_out, restriction_of, running_change
@@ -62,7 +62,7 @@ from formation.core.units import format_count
 class Restore:
     """One attempt. Afterwards, `plan` says what was restored."""
 
-    def __init__(self, session: Session, plan: RestorePlan, report: Reporter, timeout_s: float | None) -> None:
+    def __init__(self, session: AppSession, plan: RestorePlan, report: Reporter, timeout_s: float | None) -> None:
         self._session, self.plan, self._report, self._timeout_s = session, plan, report, timeout_s
         self.damaged_files: list[DamagedFile] = []
         self._transfer_id = ""

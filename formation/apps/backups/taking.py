@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from formation.api.backups import SentBackup
 from formation.apps.engine.points import take_points
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.client.copies.resolver import Resolver
 from formation.client.intents import now_ms
 from formation.core.errors import ConflictError
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 NAMED_COUNT_MAX = 5
 
 
-def back_up_in_cluster(session: Session, on_progress: OnProgress | None) -> SentBackup:
+def back_up_in_cluster(session: AppSession, on_progress: OnProgress | None) -> SentBackup:
     """Take and name a point of each of an app's VMs that has volumes."""
     if not (members := {vm.record.vm_id for vm in session.observe().members()}):
         raise ConflictError(

@@ -17,7 +17,7 @@ from formation.apps.engine.progress import Reporter
 from formation.apps.engine.request import ReleaseRequest, release_request
 from formation.apps.engine.rollout import LocalFiles, Rollout
 from formation.apps.engine.scopes import change_scope
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.turn import TRANSIENT_ERRORS, Turn
 from formation.apps.engine.workflows import carry_out, restriction_of
 from formation.apps.planning.observed import Observed
@@ -90,7 +90,7 @@ class ClonePlan(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def start_clone(session: Session, report: Reporter, plan: ClonePlan, original: Target) -> None:
+def start_clone(session: AppSession, report: Reporter, plan: ClonePlan, original: Target) -> None:
     """As the owner, have a node create a clone, and follow that. `session` is the clone's."""
     target, request = plan.target(original), plan.request(original)
     assert request.release.event is not None
@@ -113,7 +113,7 @@ def run_clone(turn: Turn, files: LocalFiles | None = None) -> None:
 
 
 def create_clone(
-    turn: Turn, session: Session, request: CloneRequest, *, journal: Journal, files: LocalFiles | None = None
+    turn: Turn, session: AppSession, request: CloneRequest, *, journal: Journal, files: LocalFiles | None = None
 ) -> None:
     """Carry out what remains of a request, and wait until the services are healthy. It raises as `Rollout.run` does."""
     if {each.name for each in request.volumes.volumes}.difference(row["name"] for row in session.volumes()):

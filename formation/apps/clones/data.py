@@ -12,7 +12,7 @@ from formation.api.volumes import ShownVolume
 from formation.apps.clones.target import unchanged_jobs
 from formation.apps.engine.points import check_has_state, take_points
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed, ObservedVm
 from formation.client.copies.lookup import time_text
 from formation.client.intents import now_ms
@@ -40,7 +40,7 @@ def present_release(observed: Observed) -> AppRelease:
     return release_in_use(observed.releases, [vm.spec for vm in observed.members()])
 
 
-def volumes_with_data(session: Session, services: Sequence[ServiceRelease]) -> list[ShownVolume]:
+def volumes_with_data(session: AppSession, services: Sequence[ServiceRelease]) -> list[ShownVolume]:
     """Return the volumes of these services, except those that would start empty in the original too."""
     names = {name for service in services for name in service.spec.named_volumes}
     used = (row for row in session.volumes() if row["name"] in names)
@@ -48,7 +48,7 @@ def volumes_with_data(session: Session, services: Sequence[ServiceRelease]) -> l
 
 
 def present_data(
-    session: Session,
+    session: AppSession,
     report: Reporter,
     services: Sequence[ServiceRelease],
     *,

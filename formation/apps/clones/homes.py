@@ -16,7 +16,7 @@ from formation.api.volumes import ShownVolume
 from formation.apps.backups.plan import restriction
 from formation.apps.clones.target import clone_target
 from formation.apps.engine.placement import plan_with_placement
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.urls import node_ports
 from formation.apps.planning.conflicts import find_conflicts
 from formation.apps.planning.observed import Observed
@@ -36,7 +36,7 @@ class NoRoomError(ConflictError):
     """No node that may have a clone can run it."""
 
 
-def standbys(session: Session, observed: Observed) -> list[str]:
+def standbys(session: AppSession, observed: Observed) -> list[str]:
     """Return the nodes that could take over all of an app's data."""
     found = []
     for vm in (each for each in observed.members() if each.spec.named_volumes):
@@ -59,7 +59,7 @@ def stored_bytes(volumes: Iterable[ShownVolume]) -> dict[str, int]:
 
 
 def choose_homes(
-    session: Session,
+    session: AppSession,
     observed: Observed,
     target: Target,
     nodes: Sequence[str],
@@ -93,7 +93,7 @@ def choose_homes(
     )
 
 
-def _check_names(session: Session, clone: Target) -> None:
+def _check_names(session: AppSession, clone: Target) -> None:
     for problem in find_conflicts(clone, clone.services, session.observe()):
         raise ConflictError(f"cannot create {session.name}: {problem.message}", hint="choose another name, or rename that VM")
 
@@ -110,13 +110,13 @@ def _beside(service: ServiceRelease, observed: Observed, here: str) -> str:
     return next(each for each in (*candidates, here, *spec.only_on) if each and permits(spec.only_on, each))
 
 
-def _why_unfit(session: Session, target: Target, homes: Mapping[str, str]) -> str:
+def _why_unfit(session: AppSession, target: Target, homes: Mapping[str, str]) -> str:
     plan, _ = plan_with_placement(session, clone_target(session.name, target, homes=homes), session.observe())
     return plan.problems[0].message if plan.problems else ""
 
 
 def _why_too_large(
-    session: Session, vms: Sequence[ServiceRelease], homes: Mapping[str, str], sizes_bytes: Mapping[str, int]
+    session: AppSession, vms: Sequence[ServiceRelease], homes: Mapping[str, str], sizes_bytes: Mapping[str, int]
 ) -> str:
     """Placement counts growing volumes as empty ones."""
     needed_bytes = Counter[str]()

@@ -13,7 +13,7 @@ from formation.apps.clones.verdict import Result, judge_error
 from formation.apps.engine.deployer import SupersededError
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.records import get_app
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.turn import TRANSIENT_ERRORS
 from formation.apps.engine.workflows import CancelledError, attach, running_change
 from formation.apps.planning.steps import Target
@@ -28,7 +28,7 @@ LIFETIME_S_MAX = 366 * 86_400
 
 
 def clone_app(
-    session: Session,
+    session: AppSession,
     report: Reporter,
     original: str,
     find_source: Callable[[], Present | Past],
@@ -61,7 +61,7 @@ def clone_app(
     return keep_clone(session, lifetime_s)
 
 
-def keep_clone(session: Session, lifetime_s: float | None) -> CloneStatus:
+def keep_clone(session: AppSession, lifetime_s: float | None) -> CloneStatus:
     """Let the session's clone expire after this time from now, or never."""
     _check_lifetime(lifetime_s)
     observed, name = session.observe(), session.name
@@ -82,7 +82,7 @@ def keep_clone(session: Session, lifetime_s: float | None) -> CloneStatus:
     return status
 
 
-def _check_request(session: Session, original: str, lifetime_s: float | None) -> None:
+def _check_request(session: AppSession, original: str, lifetime_s: float | None) -> None:
     _check_lifetime(lifetime_s)
     if session.name != app_label(session.name):
         raise UsageError(
@@ -102,7 +102,7 @@ def _check_lifetime(lifetime_s: float | None) -> None:
         raise UsageError("a clone's lifetime is out of range", hint="give 1s to 366d, or keep it without a limit")
 
 
-def _join(session: Session, report: Reporter, original: str, *, is_sealed: bool) -> bool:
+def _join(session: AppSession, report: Reporter, original: str, *, is_sealed: bool) -> bool:
     """Follow the nodes if they are creating this clone, and return whether they were."""
     if (running := running_change(session, KIND, CloneRequest)) is None:
         return False
@@ -116,7 +116,7 @@ def _join(session: Session, report: Reporter, original: str, *, is_sealed: bool)
     return True
 
 
-def _check_name_is_free(session: Session, original: str) -> None:
+def _check_name_is_free(session: AppSession, original: str) -> None:
     """Only a clone of the same app whose creation was cancelled makes way."""
     if is_real_app(observed := session.observe()):
         raise ConflictError(f"there is an app named {session.name} already", hint="choose another name for the clone")
@@ -138,7 +138,7 @@ def _shared_writes(target: Target) -> Iterator[str]:
 
 
 @contextmanager
-def _cleaned_up(session: Session) -> Iterator[None]:
+def _cleaned_up(session: AppSession) -> Iterator[None]:
     """Remove a clone that could not run. One whose service has failed stays, because its log and its data tell why."""
     try:
         yield

@@ -13,7 +13,7 @@ from formation.apps.clones.record import ExpiryRequest
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.records import get_workflow
 from formation.apps.engine.removal import RemovalRequest, take_down
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.turn import Postponed, Turn
 from formation.apps.engine.urls import node_ports
 from formation.apps.engine.workflows import cancel, schedule
@@ -37,7 +37,7 @@ def is_real_app(observed: Observed) -> bool:
 
 
 def remove_clone(
-    session: Session, report: Reporter, *, keeps_fetched: bool = False, beat: Callable[[], None] = lambda: None
+    session: AppSession, report: Reporter, *, keeps_fetched: bool = False, beat: Callable[[], None] = lambda: None
 ) -> None:
     """Remove whatever exists of the session's clone. Raises `ConflictError` if its name is that of a real app.
 
@@ -62,7 +62,7 @@ def remove_clone(
         take_down(session, report, request, beat=beat)
 
 
-def schedule_expiry(session: Session, lifetime_s: float | None, homes: Iterable[str]) -> None:
+def schedule_expiry(session: AppSession, lifetime_s: float | None, homes: Iterable[str]) -> None:
     """Let the session's clone expire after this time, or with None only if it never starts. `homes` are its nodes' ids."""
     schedule(
         session,
@@ -76,7 +76,7 @@ def schedule_expiry(session: Session, lifetime_s: float | None, homes: Iterable[
     )
 
 
-def cancel_expiry(session: Session) -> None:
+def cancel_expiry(session: AppSession) -> None:
     """Let the session's clone stay until its owner removes it."""
     if (expiry := get_workflow(session.api, session.owner, expiry_name(session.name))) is not None and not expiry.is_ended:
         cancel(session, expiry)
@@ -97,14 +97,14 @@ def run_expiry(turn: Turn) -> Postponed | None:
     return None
 
 
-def _is_in_use(session: Session) -> bool:
+def _is_in_use(session: AppSession) -> bool:
     """Whether the clone is still being created, or an update has taken over the name of a manual rehearsal."""
     change = get_workflow(session.api, session.owner, change_name(session.name))
     update = get_workflow(session.api, session.owner, update_name(original_of(session.name)))
     return bool((change and change.is_active) or (update and update.key))
 
 
-def _remove_fetched(session: Session, prefix: str, observed: Observed) -> None:
+def _remove_fetched(session: AppSession, prefix: str, observed: Observed) -> None:
     """Delete the disks that an interrupted fetch has left, and that no volume refers to."""
     for row in session.api.fetch(LIST_DISKS)["disks"]:
         if row["owner"] == session.owner and row["name"].startswith(prefix) and row["name"] not in observed.volumes:

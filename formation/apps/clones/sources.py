@@ -13,7 +13,7 @@ from formation.apps.backups.selection import Wanted, parse_at
 from formation.apps.clones.data import CloneData, present_data, present_release, volumes_with_data
 from formation.apps.clones.homes import BESIDE_ORIGINAL, choose_homes, standbys, stored_bytes, with_present_restrictions
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.urls import node_ports
 from formation.apps.planning.observed import Observed, service_of, target_of
 from formation.apps.planning.steps import Target
@@ -35,14 +35,14 @@ from formation.core.spec import Desired
 class Present:
     """An app as it is."""
 
-    def __init__(self, session: Session, report: Reporter) -> None:
+    def __init__(self, session: AppSession, report: Reporter) -> None:
         self._session, self._report, self._observed = session, report, session.observe()
         release = present_release(self._observed)
         target = Target(services=release.services, stopped=_left_stopped(release, self._observed))
         self.target = with_present_restrictions(target, self._observed)
         self.questions: list[str] = []
 
-    def homes(self, clone: Session) -> dict[str, str]:
+    def homes(self, clone: AppSession) -> dict[str, str]:
         """See `choose_homes`. The app's own nodes come first, because they need no transfer."""
         nodes = (BESIDE_ORIGINAL, *standbys(self._session, self._observed))
         sizes_bytes = stored_bytes(volumes_with_data(self._session, self.target.services))
@@ -57,7 +57,7 @@ class Past:
     """The backup of an app that a restore with the same options would choose."""
 
     def __init__(
-        self, session: Session, report: Reporter, *, at: str | None, source: Source | None, machine: str, key: KeyPair
+        self, session: AppSession, report: Reporter, *, at: str | None, source: Source | None, machine: str, key: KeyPair
     ) -> None:
         self._session, self._report, self._here = session, report, node_ports(session.api)["node_id"]
         observed, finder = session.observe(), Finder(session, source, key)
@@ -89,7 +89,7 @@ class Past:
             targets=tuple(finder.targets),
         )
 
-    def homes(self, clone: Session) -> dict[str, str]:
+    def homes(self, clone: AppSession) -> dict[str, str]:
         """See `choose_homes`. What comes from a target stays on the connected node, which reads it."""
         plan, volumes = self._plan, self._plan.found.backup.volumes
         sizes_bytes = {each.name: each.data_bytes or 0 for each in volumes}

@@ -21,7 +21,7 @@ from formation.apps.clones.homes import (
 from formation.apps.clones.removal import remove_clone, schedule_expiry
 from formation.apps.clones.verdict import Verdict, judge, judge_error
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.turn import TRANSIENT_ERRORS, Turn
 from formation.apps.planning.steps import Target
 from formation.core.errors import FormationError
@@ -74,10 +74,16 @@ def try_clone(
 
 
 def try_clone_from_client(
-    session: Session, report: Reporter, name: str, target: Target, *, nodes: Sequence[str] = (), timeout_s: float | None = None
+    session: AppSession,
+    report: Reporter,
+    name: str,
+    target: Target,
+    *,
+    nodes: Sequence[str] = (),
+    timeout_s: float | None = None,
 ) -> Verdict:
     """Like `try_clone` with the present data, for the owner's session of the original. The target may send files."""
-    clone = Session(session.api, lambda: session.signer, name)
+    clone = AppSession(session.api, lambda: session.signer, name)
     try:
         target = with_present_restrictions(target, session.observe())
         plan = _Trial(session, clone, report, nodes=nodes, timeout_s=timeout_s).plan(target, None)
@@ -90,8 +96,8 @@ def try_clone_from_client(
 
 @dataclass(frozen=True, slots=True)
 class _Trial:
-    original: Session
-    clone: Session
+    original: AppSession
+    clone: AppSession
     report: Reporter
     _: KW_ONLY
     nodes: Sequence[str]

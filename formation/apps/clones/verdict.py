@@ -12,7 +12,7 @@ from formation.apps.clones.data import present_release
 from formation.apps.clones.target import routed_ports
 from formation.apps.engine.http_status import AnswerKind, probe_http
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.waiting import STEADY_S, ServiceError, Waiter
 from formation.apps.planning.observed import Observed, ObservedVm
 from formation.core.errors import FormationError
@@ -62,7 +62,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     """The end of the failed service's log. It may contain secrets, so it must not be stored."""
 
 
-def judge(session: Session, *, beat: Callable[[], None] = lambda: None) -> Verdict:
+def judge(session: AppSession, *, beat: Callable[[], None] = lambda: None) -> Verdict:
     """Watch a clone that has started. Raises `ServiceError` if a service does not stay up."""
     await_steady(session, beat)
     deadline_s, statuses = time.monotonic() + ANSWER_WAIT_S, http_statuses(session)
@@ -77,7 +77,7 @@ def judge(session: Session, *, beat: Callable[[], None] = lambda: None) -> Verdi
     return Verdict(result=Result.HEALTHY, node=node, statuses=statuses)
 
 
-def judge_error(session: Session, error: FormationError) -> Verdict:
+def judge_error(session: AppSession, error: FormationError) -> Verdict:
     """Decide what an error during a clone's start says about it."""
     observed, (cause, _, details) = session.observe(), error.message.partition("\n")
     vms, node = [vm for vm in observed.members() if vm.spec.desired is Desired.RUNNING], _node_names(observed)
@@ -96,7 +96,7 @@ def machine_fault(observed: Observed) -> str:
     return next((f"{vm.spec.name} could not run: {vm.reason or vm.phase}" for vm in stuck), "")
 
 
-def http_statuses(session: Session) -> dict[str, int | None]:
+def http_statuses(session: AppSession) -> dict[str, int | None]:
     """Request `/` on each port at which an app is reached. Return the statuses by `SERVICE:PORT`; None: no answer."""
     statuses: dict[str, int | None] = {}
     for service, vm, port in _entrances(session.observe()):
@@ -104,7 +104,7 @@ def http_statuses(session: Session) -> dict[str, int | None]:
     return statuses
 
 
-def _status(session: Session, vm: ObservedVm, port: int) -> int | None:
+def _status(session: AppSession, vm: ObservedVm, port: int) -> int | None:
     answer = probe_http(session, vm.record.vm_id, port)
     return {AnswerKind.HTTP: answer.status, AnswerKind.NOT_HTTP: NOT_HTTP}.get(answer.kind)
 
@@ -120,7 +120,7 @@ def _is_lasting(vm: ObservedVm) -> bool:
     return vm.spec.desired is Desired.RUNNING and vm.spec.job is None and not vm.is_standby
 
 
-def await_steady(session: Session, beat: Callable[[], None] = lambda: None) -> None:
+def await_steady(session: AppSession, beat: Callable[[], None] = lambda: None) -> None:
     """Raise `ServiceError` unless the services stay up. A database counts as started before it has read its files."""
     waiter = Waiter(session, Reporter(None), None)
     waiter.stable_s = STEADY_S

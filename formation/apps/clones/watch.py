@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from formation.api.vms import LIST_VMS
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.waiting import Waiter
 from formation.apps.planning.observed import Observed
 from formation.core.model.workload.reasons import Reason, parse_reason
@@ -26,7 +26,7 @@ LOOP_S_MAX = 90.0
 POLL_S = 5.0
 
 
-def watch_unchecked(session: Session, report: Reporter, beat: Callable[[], None] = lambda: None) -> None:
+def watch_unchecked(session: AppSession, report: Reporter, beat: Callable[[], None] = lambda: None) -> None:
     """Raise `ServiceError` unless the services without a health check come to rest, and stay up."""
     waiter = Waiter(session, report, None)
     started_s = busy_s = time.monotonic()
@@ -49,6 +49,6 @@ def watch_unchecked(session: Session, report: Reporter, beat: Callable[[], None]
         time.sleep(POLL_S)
 
 
-def _busy_ids(session: Session) -> set[str]:
+def _busy_ids(session: AppSession) -> set[str]:
     rows = session.api.fetch(LIST_VMS)
     return {row["vm_id"] for row in rows if (use := row.get("use")) and use.get("cpu_percent", 0) >= BUSY_CPU_PERCENT}

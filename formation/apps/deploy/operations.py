@@ -34,7 +34,7 @@ from formation.apps.engine.records import list_apps
 from formation.apps.engine.releases import join_release, running_rollback, start_release
 from formation.apps.engine.request import release_request
 from formation.apps.engine.rollout import LocalFiles
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.workflows import await_update
 from formation.apps.planning import targets
 from formation.apps.planning.observed import Observed
@@ -55,7 +55,7 @@ from formation.core.model.workload.update_policy import UpdatePolicy
 
 
 def plan_files(
-    session: Session, images: ImageSession, app: AppDefinition, request: Request, earlier: Sources | None = None
+    session: AppSession, images: ImageSession, app: AppDefinition, request: Request, earlier: Sources | None = None
 ) -> AppPlan:
     """Plan the deployment of an app's files. `earlier` has the images that a first plan has made."""
     if not (app.services or app.inactive_services):
@@ -223,7 +223,7 @@ def _plan_with_common(plan: Callable[[Request], AppPlan], request: Request, comm
     return shared
 
 
-def plan_rollback(session: Session, number: int | None) -> AppPlan:
+def plan_rollback(session: AppSession, number: int | None) -> AppPlan:
     """Plan the return to an earlier release."""
     observed = session.observe()
     release = targets.rollback_release(observed, running_rollback(session, observed) if number is None else number)
@@ -246,7 +246,13 @@ def plan_rollback(session: Session, number: int | None) -> AppPlan:
 
 
 def apply_plan(
-    session: Session, shown: AppPlan, *, yes: bool, needs_backups: bool, timeout_s: float | None, on_progress: OnProgress | None
+    session: AppSession,
+    shown: AppPlan,
+    *,
+    yes: bool,
+    needs_backups: bool,
+    timeout_s: float | None,
+    on_progress: OnProgress | None,
 ) -> tuple[int, bool]:
     """Apply a plan, and return the number of the release that runs and whether anything was done."""
     report, confirmed = Reporter(on_progress), shown
@@ -289,7 +295,7 @@ def apply_plan(
     return observed.applied.number, has_new_access or bool(plan.steps)
 
 
-def _final_target(session: Session, shown: AppPlan, observed: Observed, *, yes: bool) -> Target:
+def _final_target(session: AppSession, shown: AppPlan, observed: Observed, *, yes: bool) -> Target:
     """Return a plan's target with its images. Raises if those bring a further problem or question."""
     if shown.definition is None or shown.sources is None:
         return shown.target
@@ -305,7 +311,7 @@ def _final_target(session: Session, shown: AppPlan, observed: Observed, *, yes: 
     return wanted.target
 
 
-def _prepare(session: Session, shown: AppPlan, observed: Observed, report: Reporter) -> tuple[Observed, bool]:
+def _prepare(session: AppSession, shown: AppPlan, observed: Observed, report: Reporter) -> tuple[Observed, bool]:
     """Set up a plan's networks, folders and permissions. Return the account then, and whether the permissions changed."""
     if shown.definition is not None and shown.networks is not None:
         observed = prepare_networks(session, shown.networks, shown.definition, observed)
@@ -318,7 +324,7 @@ def _prepare(session: Session, shown: AppPlan, observed: Observed, report: Repor
 
 
 def rehearse_plan(
-    session: Session, shown: AppPlan, *, yes: bool, is_dry_run: bool, timeout_s: float | None, on_progress: OnProgress | None
+    session: AppSession, shown: AppPlan, *, yes: bool, is_dry_run: bool, timeout_s: float | None, on_progress: OnProgress | None
 ) -> AppPlan:
     """Try a plan on a sealed clone. If it passes, return the plan that deploys exactly these images."""
     if shown.move is not None:
@@ -342,7 +348,7 @@ def rehearse_plan(
 
 
 def made_ready(
-    session: Session, shown: AppPlan, report: Reporter, *, yes: bool, waves: Waves | None = None
+    session: AppSession, shown: AppPlan, report: Reporter, *, yes: bool, waves: Waves | None = None
 ) -> tuple[AppPlan, Observed]:
     """Make a plan's images, and wait for an unattended update. Return the plan that then applies, and the app."""
     shown.check(can_confirm=yes)

@@ -13,7 +13,7 @@ from formation.apps.engine.progress import OnProgress, Reporter
 from formation.apps.engine.records import get_workflow, list_apps
 from formation.apps.engine.removal import KIND, RemovalRequest, run_removal, take_down
 from formation.apps.engine.scopes import change_scope
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.workflows import attach, await_update, carry_out, restriction_of, running_change
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.planner import plan_removal
@@ -40,7 +40,7 @@ class Removal:
     observed: Observed = field(repr=False)
 
 
-def prepare_removal(session: Session, *, volumes: bool, named: Collection[str] = (), is_whole: bool = True) -> Removal:
+def prepare_removal(session: AppSession, *, volumes: bool, named: Collection[str] = (), is_whole: bool = True) -> Removal:
     """Find out what `remove` would do. Nothing is changed.
 
     Args:
@@ -69,7 +69,7 @@ def prepare_removal(session: Session, *, volumes: bool, named: Collection[str] =
 
 
 def remove(
-    session: Session, removal: Removal, *, yes: bool, timeout_s: float | None, on_progress: OnProgress | None
+    session: AppSession, removal: Removal, *, yes: bool, timeout_s: float | None, on_progress: OnProgress | None
 ) -> Removal:
     """Take an app down. Repeating an interrupted removal completes it."""
     if removal.losses and not yes:
@@ -102,7 +102,7 @@ def removal_request(
     )
 
 
-def start_removal(session: Session, report: Reporter, request: RemovalRequest, observed: Observed) -> None:
+def start_removal(session: AppSession, report: Reporter, request: RemovalRequest, observed: Observed) -> None:
     """Sign a removal, unless the nodes are carrying it out already, and follow it to its end."""
     if (running := running_change(session, KIND, RemovalRequest)) and running[1] == request:
         attach(session, report, running[0])

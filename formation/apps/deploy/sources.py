@@ -22,7 +22,7 @@ from formation import __version__
 from formation.api.images import GET_IMAGE, FoundImage
 from formation.apps.deploy.copied import PreparedCopies, add_layer, has_modules, prepare_copied
 from formation.apps.engine.progress import OnProgress, Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.architectures import needs_of_app_vm, needs_of_service
 from formation.apps.planning.observed import Observed, has_failed
 from formation.apps.planning.obstacles import OWN_INIT, find_obstacles
@@ -168,7 +168,7 @@ class Sources:
 
     def __init__(
         self,
-        session: Session,
+        session: AppSession,
         images: ImageSession,
         app: AppDefinition,
         observed: Observed,

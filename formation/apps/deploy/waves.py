@@ -17,7 +17,7 @@ from formation.apps.engine.heartbeat import Heartbeat, abandon
 from formation.apps.engine.placement import Placement, plan_with_placement
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.records import get_app
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.waiting import ServiceError
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.planner import missing_networks
@@ -41,7 +41,7 @@ class Waves:
 
     def __init__(
         self,
-        session: Session,
+        session: AppSession,
         shown: AppPlan,
         report: Reporter,
         *,

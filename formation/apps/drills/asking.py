@@ -9,7 +9,7 @@ from formation.api.backups import ShownDrill
 from formation.apps.drills.results import read_drills, shown_drills
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.records import get_workflow, list_apps
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.workflows import CancelledError, follow
 from formation.backup.target.drills import gets_drills
 from formation.client.backups.drills import DrillSchedule
@@ -20,7 +20,7 @@ from formation.core.errors import NotFoundError, UnavailableError
 POLL_S = 2.0
 
 
-def ask_for_drills(session: Session, report: Reporter, target: str, names: Sequence[str]) -> tuple[ShownDrill, ...]:
+def ask_for_drills(session: AppSession, report: Reporter, target: str, names: Sequence[str]) -> tuple[ShownDrill, ...]:
     """Have a target's node try the backups of some apps, or else of all, and return the results."""
     node_id, deployed = (
         _node_of(session, target),
@@ -48,7 +48,7 @@ def ask_for_drills(session: Session, report: Reporter, target: str, names: Seque
         time.sleep(POLL_S)
 
 
-def _node_of(session: Session, target: str) -> str:
+def _node_of(session: AppSession, target: str) -> str:
     targets = Targets(session.api, lambda: session.signer)
     if not (same := [row for row in targets.list() if row["name"] == target]):
         raise NotFoundError(f"there is no backup target {target[:64]!r}", hint="formation backup target list")

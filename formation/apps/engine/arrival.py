@@ -8,7 +8,7 @@ from functools import partial
 
 from formation.api.restores import GET_BACKUP_TRANSFER, DataProgress
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.data_progress import STALL_S_MAX, progress_text, reported_progress
 from formation.apps.planning.observed import Observed
 from formation.client.polling import poll
@@ -28,14 +28,14 @@ class StalledDataError(FormationError):
     """No data has arrived for `STALL_S_MAX`. The node keeps trying."""
 
 
-def read_progress(session: Session, transfer_id: str) -> DataProgress | None:
+def read_progress(session: AppSession, transfer_id: str) -> DataProgress | None:
     """Return the progress of an app's data. The connected node knows that of its own transfer before any VM reports it."""
     if transfer_id and (progress := session.api.fetch(GET_BACKUP_TRANSFER, transfer_id)["progress"]):
         return progress
     return reported_progress(Observed(name=session.name, vms=session.vms()).members())
 
 
-def await_data(session: Session, report: Reporter, transfer_id: str, beat: Callable[[], None] = lambda: None) -> None:
+def await_data(session: AppSession, report: Reporter, transfer_id: str, beat: Callable[[], None] = lambda: None) -> None:
     """Wait until an app has no incomplete disk. Raises `DamagedDataError` or `StalledDataError`."""
     started_s = moved_s = time.monotonic()
     done_bytes, problem = -1, ""

@@ -20,7 +20,7 @@ from formation.apps.engine.guest_trees import DataSteps
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.records import get_app
 from formation.apps.engine.release_backups import ReleaseBackups
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.waiting import LateError, ServiceError, Wait, Waiter
 from formation.apps.planning import steps
 from formation.apps.planning.observed import ObservedVm, service_of
@@ -55,7 +55,7 @@ class SupersededError(ConflictError):
     """Someone else has deployed or removed the app meanwhile."""
 
 
-def check_is_newest(session: Session, number: int, *, is_removal: bool = False) -> None:
+def check_is_newest(session: AppSession, number: int, *, is_removal: bool = False) -> None:
     """Raise `SupersededError` if the app has another newest release, or has been taken down."""
     name = session.name
     app = get_app(session.api, session.owner, name)
@@ -77,7 +77,7 @@ class Deployer:
       beat: called often while the deployer works.
     """
 
-    session: Session
+    session: AppSession
     report: Reporter
     _: KW_ONLY
     number: int

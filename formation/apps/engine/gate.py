@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from formation.api.apps import GET_GATE
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.core.errors import ConflictError, UnavailableError
 
 # A node confirms within a second, unless it is restarting.
@@ -13,7 +13,7 @@ TIMEOUT_S = 60.0
 POLL_S = 0.25
 
 
-def await_closed_gate(session: Session, *, timeout_s: float = TIMEOUT_S) -> None:
+def await_closed_gate(session: AppSession, *, timeout_s: float = TIMEOUT_S) -> None:
     """Return once nothing outside the app has a connection to it, or can get one.
 
     Raises:
@@ -23,12 +23,12 @@ def await_closed_gate(session: Session, *, timeout_s: float = TIMEOUT_S) -> None
     _await_gate(session, is_closed=True, timeout_s=timeout_s)
 
 
-def await_open_gate(session: Session, *, timeout_s: float = TIMEOUT_S) -> None:
+def await_open_gate(session: AppSession, *, timeout_s: float = TIMEOUT_S) -> None:
     """The opposite of `await_closed_gate`. The nodes also open a gate without being asked."""
     _await_gate(session, is_closed=False, timeout_s=timeout_s)
 
 
-def _await_gate(session: Session, *, is_closed: bool, timeout_s: float) -> None:
+def _await_gate(session: AppSession, *, is_closed: bool, timeout_s: float) -> None:
     deadline_s = time.monotonic() + timeout_s
     failure = f"cannot {'stop' if is_closed else 'resume'} the traffic of {session.name}"
     while True:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from formation.apps.engine.effects import Effects
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.waiting import ServiceError, Wait, Waiter
 from formation.apps.planning.observed import Observed, ObservedVm, service_of
 from formation.apps.planning.steps import FetchData, SendData
@@ -28,7 +28,7 @@ from formation.core.units import format_count, format_size
 _RELEASE_MOUNTS = Program(arguments=(AGENT, "copied", GUEST_HOME, "release"))
 
 
-def running_tree(session: Session, volume: str, subpath: str, observed: Observed) -> GuestTree | None:
+def running_tree(session: AppSession, volume: str, subpath: str, observed: Observed) -> GuestTree | None:
     """Return a part of a volume, if a guest that runs commands has it."""
     vm = observed.vm_by_id(observed.volumes[volume].vm_id) if volume in observed.volumes else None
     if vm is None or vm.phase is VmPhase.UNKNOWN or not maintenance.runs_commands(vm.record):
@@ -36,14 +36,16 @@ def running_tree(session: Session, volume: str, subpath: str, observed: Observed
     return _tree(session, vm, volume, subpath) if any(each.name == volume for each in vm.spec.volumes) else None
 
 
-def _tree(session: Session, vm: ObservedVm, volume: str, subpath: str) -> GuestTree:
+def _tree(session: AppSession, vm: ObservedVm, volume: str, subpath: str) -> GuestTree:
     return GuestTree(session.api, session.signer, vm.record.vm_id, mounted_at(vm.spec, volume), subpath)
 
 
 class DataSteps:
     """Transfers data. A VM other than an app VM boots without its service for that, and later steps start or stop it."""
 
-    def __init__(self, session: Session, waiter: Waiter, report: Reporter, beat: Callable[[], None], effects: Effects) -> None:
+    def __init__(
+        self, session: AppSession, waiter: Waiter, report: Reporter, beat: Callable[[], None], effects: Effects
+    ) -> None:
         self._session, self._waiter, self._report, self._beat = session, waiter, report, beat
         self._effects = effects
         if effects.edits:

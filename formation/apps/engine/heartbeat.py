@@ -18,7 +18,7 @@ from formation.core.model.activity import Activity, parse_activity, release_key
 from formation.core.model.workload.workflow import Workflow, change_name
 
 if TYPE_CHECKING:
-    from formation.apps.engine.session import Session
+    from formation.apps.engine.session import AppSession
     from formation.client.node import Client
     from formation.core.app import AppRecord
     from formation.core.crypto.keys import KeyPair
@@ -31,7 +31,7 @@ LIFETIME_MS = 30_000
 class Heartbeat:
     """Keeps the activity of a release alive. `command` resumes the release, and has its paths sealed."""
 
-    def __init__(self, session: Session, command: str, *, stopped: Collection[str]) -> None:
+    def __init__(self, session: AppSession, command: str, *, stopped: Collection[str]) -> None:
         self._session, self._key = session, release_key(session.name)
         self._activity = Activity(command=command, stopped=tuple(sorted(stopped)))
         self._renewed_ms = 0
@@ -57,7 +57,7 @@ class Heartbeat:
         self._session.put(self._key, msgspec.json.encode(msgspec.structs.replace(self._activity, until_ms=until_ms)))
 
 
-def abandon(session: Session) -> None:
+def abandon(session: AppSession) -> None:
     """Show an app's unfinished release as interrupted at once."""
     with suppress(FormationError):
         activity = _activity_of(session.name, partial(_read_value, session.api, session.owner))
@@ -65,7 +65,7 @@ def abandon(session: Session) -> None:
             session.put(release_key(session.name), msgspec.json.encode(msgspec.structs.replace(activity, until_ms=0)))
 
 
-def left_stopped(session: Session) -> tuple[str, ...]:
+def left_stopped(session: AppSession) -> tuple[str, ...]:
     """Return the services that an app's unfinished release was to leave stopped."""
     return _activity_of(session.name, partial(_read_value, session.api, session.owner)).stopped
 

@@ -10,7 +10,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from formation.api.node import ShownNode
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.capacity import Amounts, Candidate, Estimate, amounts_of, estimate, shortage, total_of
 from formation.apps.planning.changes import fixed_ports
 from formation.apps.planning.observed import Observed, ObservedVm
@@ -38,7 +38,7 @@ Placement = Mapping[str, tuple[str, ...]]
 
 
 def plan_with_placement(
-    session: Session, target: Target, observed: Observed, *, is_revert: bool = False, pending: Collection[str] = ()
+    session: AppSession, target: Target, observed: Observed, *, is_revert: bool = False, pending: Collection[str] = ()
 ) -> tuple[Plan, Placement]:
     """Plan a release that suits the cluster's capacity, as if the `pending` host folders were offered. Nothing is changed."""
     placement = {vm.spec.name: (vm.node,) for vm in observed.members() if vm.node}
@@ -82,7 +82,7 @@ def plan_with_placement(
     return plan, placement | {name: tuple(nodes[one]["name"] for one in ids) for name, ids in found.nodes.items()}
 
 
-def _with_ports(session: Session, app_vm: Candidate, target: Target) -> Candidate:
+def _with_ports(session: AppSession, app_vm: Candidate, target: Target) -> Candidate:
     """Leave out the nodes on which a port of the containers is taken. An app VM is placed before it has any."""
     ports = [port for each in target.services if each.spec.runs_in for port in each.spec.host_ports if port.host_port]
     if not ports or not app_vm.nodes:
@@ -153,7 +153,7 @@ def _free_of(node: ShownNode) -> Amounts:
     return max(0, cpu_millis), max(0, memory_mib), max(0, disk_gib)
 
 
-def _candidate(session: Session, spec: VmSpec, observed: Observed, known: Collection[str]) -> Candidate:
+def _candidate(session: AppSession, spec: VmSpec, observed: Observed, known: Collection[str]) -> Candidate:
     existing = tuple(name for name in spec.named_volumes if name in observed.volumes)
     # The spec names the node of its host folders, which may be yet to offer them.
     shares = tuple(share for share in spec.shares if not is_folder(share))

@@ -9,7 +9,7 @@ import msgspec
 
 from formation.api.backups import TAKE_POINT
 from formation.api.points import TAKE_APP_POINTS, TakenPoints
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.backup.target.entries import APP_VERB
 from formation.client.backups.jobs import await_line, start_job
 from formation.client.intents import Account
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _NAMED_COUNT_MAX = 4
 
 
-def take_points(session: Session, vm_ids: Sequence[str], on_progress: OnProgress | None) -> TakenPoints:
+def take_points(session: AppSession, vm_ids: Sequence[str], on_progress: OnProgress | None) -> TakenPoints:
     """Take a point of each VM, all at one moment."""
     account = Account(session.api, lambda: session.signer)
     if len(vm_ids) > 1:
@@ -50,7 +50,7 @@ def check_has_state(taken: TakenPoints) -> None:
         )
 
 
-def _take_in_turn(session: Session, account: Account, vm_ids: Sequence[str], on_progress: OnProgress | None) -> TakenPoints:
+def _take_in_turn(session: AppSession, account: Account, vm_ids: Sequence[str], on_progress: OnProgress | None) -> TakenPoints:
     taken = TakenPoints(numbers={}, warnings=[])
     for vm_id in vm_ids:
         lines = start_job(session.api, TAKE_POINT, vm_id, permit=account.permit("backup.create", vm_id))

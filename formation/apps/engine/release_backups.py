@@ -14,7 +14,7 @@ from formation.apps.engine.effects import Effects
 from formation.apps.engine.points import take_points
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.records import get_app
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import ObservedVm, service_of
 from formation.client.backups.targets import Targets
 from formation.client.copies.lookup import time_text
@@ -35,7 +35,7 @@ COMPANION_PREFIX = "with-release-"
 class ReleaseBackups:
     """The backups of the release with this number. `beat` is called often while one is made."""
 
-    session: Session
+    session: AppSession
     report: Reporter
     number: int
     beat: Callable[[], None]

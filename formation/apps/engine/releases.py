@@ -12,7 +12,7 @@ from formation.apps.engine.records import get_app
 from formation.apps.engine.request import KIND, ReleaseRequest
 from formation.apps.engine.rollout import LocalFiles, run_release
 from formation.apps.engine.scopes import change_scope
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.workflows import CancelledError, attach, carry_out, restriction_of, running_change
 from formation.apps.planning.observed import Observed, has_failed
 from formation.apps.planning.steps import Target
@@ -22,7 +22,9 @@ from formation.client.polling import poll
 SUCCESSOR_WAIT_S = 5.0
 
 
-def start_release(session: Session, report: Reporter, request: ReleaseRequest, observed: Observed, files: LocalFiles) -> None:
+def start_release(
+    session: AppSession, report: Reporter, request: ReleaseRequest, observed: Observed, files: LocalFiles
+) -> None:
     """Sign a release or a repair, and follow it to its end. It raises as `Rollout.run` does."""
     with _naming_successor(session, request.number):
         carry_out(
@@ -39,7 +41,7 @@ def start_release(session: Session, report: Reporter, request: ReleaseRequest, o
         )
 
 
-def join_release(session: Session, report: Reporter, target: Target, *, timeout_s: float | None, needs_backups: bool) -> int:
+def join_release(session: AppSession, report: Reporter, target: Target, *, timeout_s: float | None, needs_backups: bool) -> int:
     """If the nodes are already carrying out this release, follow it and return its number. Otherwise return 0."""
     if (running := running_change(session, KIND, ReleaseRequest)) is None:
         return 0
@@ -56,7 +58,7 @@ def join_release(session: Session, report: Reporter, target: Target, *, timeout_
     return request.number
 
 
-def running_rollback(session: Session, observed: Observed) -> int | None:
+def running_rollback(session: AppSession, observed: Observed) -> int | None:
     """Return the release to which a rollback in progress leads, so that repeating its command does not undo it."""
     running = running_change(session, KIND, ReleaseRequest)
     if running is None or (event := running[1].event) is None or not event.rollback_of:
@@ -67,7 +69,7 @@ def running_rollback(session: Session, observed: Observed) -> int | None:
 
 
 @contextmanager
-def _naming_successor(session: Session, number: int) -> Iterator[None]:
+def _naming_successor(session: AppSession, number: int) -> Iterator[None]:
     try:
         yield
     except CancelledError:

@@ -8,7 +8,7 @@ import msgspec
 
 from formation.apps.engine.deployer import Deployer
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.turn import Turn
 from formation.apps.planning.lifecycle import plan_service_removal
 from formation.apps.planning.observed import Observed
@@ -41,7 +41,9 @@ def run_removal(turn: Turn) -> None:
     take_down(turn.session, turn.report, turn.request(RemovalRequest), beat=turn.beat)
 
 
-def take_down(session: Session, report: Reporter, request: RemovalRequest, *, beat: Callable[[], None] = lambda: None) -> None:
+def take_down(
+    session: AppSession, report: Reporter, request: RemovalRequest, *, beat: Callable[[], None] = lambda: None
+) -> None:
     """Carry out what remains of a removal."""
     deployer = Deployer(session, report, number=request.number, timeout_s=request.timeout_s, is_removal=True, beat=beat)
     observed = session.observe()
@@ -68,7 +70,7 @@ def _confirmed(plan: Plan, request: RemovalRequest) -> Plan:
     return plan
 
 
-def mark_removed(session: Session, observed: Observed) -> None:
+def mark_removed(session: AppSession, observed: Observed) -> None:
     """Record that an app is down. This comes before its VMs are deleted, because it stops an `up` that is in progress."""
     if observed.releases and (newest := observed.releases[-1]).outcome is not Outcome.REMOVED:
         reason = newest.reason

@@ -19,7 +19,7 @@ from formation.apps.engine.heartbeat import Heartbeat, abandon
 from formation.apps.engine.placement import plan_with_placement
 from formation.apps.engine.reach import unreachable_data, unreachable_services
 from formation.apps.engine.request import ReleaseRequest
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.turn import TRANSIENT_ERRORS, Lingering, Turn
 from formation.apps.engine.waiting import LateError, ServiceError
 from formation.apps.planning.observed import Observed, service_of
@@ -74,7 +74,7 @@ class Rollout:
         turn: Turn,
         request: ReleaseRequest,
         *,
-        session: Session | None = None,
+        session: AppSession | None = None,
         journal: Journal | None = None,
         files: LocalFiles | None = None,
     ) -> None:

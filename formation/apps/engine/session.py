@@ -37,7 +37,7 @@ from formation.core.spec import VmPhase, VmRecord
 from formation.releases import Capability
 
 
-class Session(Account):
+class AppSession(Account):
     """Reads what an app's plans depend on, and signs its intents."""
 
     def __init__(self, api: Client, find_signer: Callable[[], Signer], name: str) -> None:

@@ -20,7 +20,7 @@ from formation.core.workflows.journal import Journal, pack, unpack
 
 if TYPE_CHECKING:
     from formation.apps.engine.progress import Reporter
-    from formation.apps.engine.session import Session
+    from formation.apps.engine.session import AppSession
     from formation.client.node import Client
     from formation.core.crypto.keys import KeyPair
 
@@ -65,7 +65,7 @@ class Conclusion(msgspec.Struct, frozen=True, kw_only=True):
 class Turn:
     """What a handler works with. This base class keeps nothing, and serves a cluster that has no workflows yet."""
 
-    def __init__(self, session: Session, report: Reporter, request: bytes) -> None:
+    def __init__(self, session: AppSession, report: Reporter, request: bytes) -> None:
         self.session, self.report, self._request = session, report, request
         self.journal = Journal()
         self.is_resumed = False
@@ -79,7 +79,7 @@ class Turn:
         """Return what the owner has asked for. Raises `DecodeError`."""
         return unpack(self._request, kind)
 
-    def session_for(self, app: str) -> Session:
+    def session_for(self, app: str) -> AppSession:
         """Return a session for another app in the workflow's scope, such as a clone."""
         return _session(self.session.api, self.session.signer, app)
 
@@ -137,8 +137,8 @@ class ClaimedTurn(Turn):
             raise
 
 
-def _session(api: Client, signer: Signer, app: str) -> Session:
+def _session(api: Client, signer: Signer, app: str) -> AppSession:
     # Every node imports this module, but only one that runs a workflow needs the planner.
-    from formation.apps.engine.session import Session
+    from formation.apps.engine.session import AppSession
 
-    return Session(api, lambda: signer, app)
+    return AppSession(api, lambda: signer, app)

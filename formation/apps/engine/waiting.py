@@ -11,7 +11,7 @@ from formation.api.apps import GET_ROUTING
 from formation.api.restores import DataProgress
 from formation.apps.engine.kept_edits import unapplied_edits
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.changes import definition_changes
 from formation.apps.planning.data_progress import STALL_S_MAX, progress_text, reported_progress
 from formation.apps.planning.observed import Observed, ObservedVm, service_of, target_of
@@ -59,7 +59,7 @@ class LateError(ServiceError):
 class Waiter:
     """The waits of one deployment, and the VMs as of the last poll."""
 
-    def __init__(self, session: Session, report: Reporter, timeout_s: float | None) -> None:
+    def __init__(self, session: AppSession, report: Reporter, timeout_s: float | None) -> None:
         self._session, self._report, self._timeout_s = session, report, timeout_s
         self.vms: dict[str, ObservedVm] = {}
         self.redefined: set[str] = set()

@@ -26,7 +26,7 @@ from formation.core.spec import VmSpec
 from formation.core.workflows.journal import pack, unpack
 
 if TYPE_CHECKING:
-    from formation.apps.engine.session import Session
+    from formation.apps.engine.session import AppSession
 
 __all__ = ["get_workflow", "list_workflows"]
 
@@ -52,7 +52,7 @@ class CancelledError(ConflictError):
 
 
 def carry_out(
-    session: Session,
+    session: AppSession,
     report: Reporter,
     handler: Handler,
     *,
@@ -110,7 +110,7 @@ def carry_out(
     return _plain(handler(Turn(session, report, packed)))
 
 
-def await_update(session: Session, report: Reporter) -> None:
+def await_update(session: AppSession, report: Reporter) -> None:
     """Wait while an unattended update changes the app. If it has lost its runner for good, take the app from it."""
     started_s = moved_s = time.monotonic()
     revision = -1
@@ -138,7 +138,7 @@ def restriction_of(specs: Collection[VmSpec]) -> tuple[str, ...]:
     return tuple(sorted(strictest.intersection(*restrictions) or strictest))
 
 
-def running_change(session: Session, kind: str, form: type[T]) -> tuple[Workflow, T] | None:
+def running_change(session: AppSession, kind: str, form: type[T]) -> tuple[Workflow, T] | None:
     """Return the change of this kind that the nodes are carrying out, with its request."""
     workflow = get_workflow(session.api, session.owner, change_name(session.name))
     if workflow is None or not workflow.is_active or workflow.kind != kind or (workflow.key and not workflow.runner):
@@ -146,14 +146,14 @@ def running_change(session: Session, kind: str, form: type[T]) -> tuple[Workflow
     return workflow, unpack(workflow.request, form)
 
 
-def attach(session: Session, report: Reporter, workflow: Workflow) -> Any:
+def attach(session: AppSession, report: Reporter, workflow: Workflow) -> Any:
     """Follow a change as if `carry_out` had started it."""
     with _cancelled_by_user(session, report, workflow):
         return follow(session, report, workflow)
 
 
 def schedule(
-    session: Session,
+    session: AppSession,
     *,
     name: str,
     kind: str,
@@ -185,12 +185,12 @@ def schedule(
     return workflow
 
 
-def cancel(session: Session, workflow: Workflow | WorkflowStarted) -> None:
+def cancel(session: AppSession, workflow: Workflow | WorkflowStarted) -> None:
     """End a workflow. No later step of its runner takes effect."""
     session.submit(WorkflowEnded(name=workflow.name, workflow_id=workflow.workflow_id), session.owner)
 
 
-def follow(session: Session, report: Reporter, workflow: Workflow | WorkflowStarted) -> Any:
+def follow(session: AppSession, report: Reporter, workflow: Workflow | WorkflowStarted) -> Any:
     """Report a workflow's progress until it ends or is postponed, and return its result. It raises as `carry_out` does."""
     cursor, stalled_s = "", math.inf
 
@@ -220,7 +220,7 @@ def follow(session: Session, report: Reporter, workflow: Workflow | WorkflowStar
             raise error_from_code(**progress["error"])
 
 
-def _connected_runner(session: Session) -> str | None:
+def _connected_runner(session: AppSession) -> str | None:
     """Return the connected node's id; empty if it cannot run workflows, and None if the cluster has none yet."""
     try:
         shown = session.api.fetch(LIST_WORKFLOWS, query={"owner": session.owner})
@@ -231,7 +231,7 @@ def _connected_runner(session: Session) -> str | None:
     return shown["node_id"] if shown["may_run"] else ""
 
 
-def _take_turn(session: Session, report: Reporter, handler: Handler, key: KeyPair) -> object:
+def _take_turn(session: AppSession, report: Reporter, handler: Handler, key: KeyPair) -> object:
     workflow = get_workflow(session.api, session.owner, change_name(session.name))
     if workflow is None or workflow.key != key.public_key:
         raise TurnEnded
@@ -253,7 +253,7 @@ def _plain(value: object) -> Any:
     return unpack(pack(value), object)
 
 
-def _interrupt(session: Session, workflow: Workflow | WorkflowStarted) -> None:
+def _interrupt(session: AppSession, workflow: Workflow | WorkflowStarted) -> None:
     """Cancel a change, even one whose start is not final yet."""
     read = partial(get_workflow, session.api, session.owner, workflow.name)
     with suppress(*TRANSIENT_ERRORS):
@@ -266,7 +266,7 @@ def _interrupt(session: Session, workflow: Workflow | WorkflowStarted) -> None:
 
 
 @contextmanager
-def _cancelled_by_user(session: Session, report: Reporter, workflow: Workflow | WorkflowStarted) -> Iterator[None]:
+def _cancelled_by_user(session: AppSession, report: Reporter, workflow: Workflow | WorkflowStarted) -> Iterator[None]:
     """Stop a change on Ctrl-C, a cancel scope or a callback's exception. A lost connection or terminal does not stop it."""
     try:
         yield

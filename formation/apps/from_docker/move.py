@@ -26,7 +26,7 @@ from formation.apps.deploy.proposal import AppPlan
 from formation.apps.deploy.removal import prepare_removal, remove
 from formation.apps.engine.deployer import SupersededError
 from formation.apps.engine.progress import AppProgress, OnProgress, Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.from_docker.containers import Containers
 from formation.apps.from_docker.objects import Container, Inventory
 from formation.apps.from_docker.survey import VolumeCopy, separations
@@ -51,7 +51,7 @@ def has_run_since(record: MoveRecord, containers: Sequence[Container]) -> bool:
 class Move:
     """A planned move. `run` and `finish` take and return what `apply_plan` does."""
 
-    session: Session
+    session: AppSession
     images: ImageSession
     containers: Containers
     inventory: Inventory

@@ -11,7 +11,7 @@ from formation.apps.deploy.data.move_record import MoveRecord, has_started, read
 from formation.apps.deploy.data.request import Request
 from formation.apps.deploy.operations import plan_files
 from formation.apps.deploy.proposal import AppPlan
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.from_docker.containers import Containers, has_lasting_restart
 from formation.apps.from_docker.engine import Docker
 from formation.apps.from_docker.images import find_images
@@ -37,7 +37,7 @@ from formation.core.units import GIB, format_count, format_names, format_size
 _WITHOUT_FILES = (Content.ABSENT, Content.EMPTY)
 
 
-def plan_move(session: Session, images: ImageSession, app: AppDefinition, request: Request) -> AppPlan:
+def plan_move(session: AppSession, images: ImageSession, app: AppDefinition, request: Request) -> AppPlan:
     """Plan a move, or the rest of one. For an app that has moved already, the plan is an ordinary one."""
     if app.is_selection or request.build or request.pull == "always" or request.recreated or request.stopped:
         message = "a move from Docker takes the whole project as it runs there"

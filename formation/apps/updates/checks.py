@@ -21,7 +21,7 @@ from formation.apps.clones.verdict import (
 )
 from formation.apps.clones.watch import watch_unchecked
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.waiting import ServiceError
 from formation.apps.planning.observed import ObservedVm
 from formation.apps.updates.machine import PASSED, Finding, Signal
@@ -51,7 +51,7 @@ class Checks:
     before: Statuses
     report: Reporter
 
-    def of_app(self, session: Session) -> Finding:
+    def of_app(self, session: AppSession) -> Finding:
         """Check an app whose services have been started."""
         try:
             await_steady(session)
@@ -62,7 +62,7 @@ class Checks:
             return finding_of(judge_error(session, exc))
         return self._of_healthy(session)
 
-    def of_clone(self, clone: Session, verdict: Verdict) -> Finding:
+    def of_clone(self, clone: AppSession, verdict: Verdict) -> Finding:
         """Check a clone, given the verdict on its health."""
         if verdict.result is not Result.HEALTHY:
             return finding_of(verdict)
@@ -72,7 +72,7 @@ class Checks:
             return finding_of(judge_error(clone, exc))
         return self._of_healthy(clone)
 
-    def _of_healthy(self, session: Session) -> Finding:
+    def _of_healthy(self, session: AppSession) -> Finding:
         deadline_s = time.monotonic() + ANSWER_WAIT_S
         while self.before and (cause := why_worse(before=self.before, after=http_statuses(session))):
             if time.monotonic() > deadline_s:
@@ -80,7 +80,7 @@ class Checks:
             time.sleep(POLL_S)
         return self._of_command(session) if self.policy.check else PASSED
 
-    def _of_command(self, session: Session) -> Finding:
+    def _of_command(self, session: AppSession) -> Finding:
         service = self.policy.check_service
         if (vm := next((vm for vm in session.observe().members(service) if vm.has_booted), None)) is None:
             return _failure(session, f"the check cannot run, because service {service} is not running")
@@ -105,7 +105,7 @@ def why_worse(*, before: Statuses, after: Statuses) -> str:
     return ""
 
 
-def run_check(session: Session, vm: ObservedVm, arguments: tuple[str, ...]) -> tuple[int | None, bytes]:
+def run_check(session: AppSession, vm: ObservedVm, arguments: tuple[str, ...]) -> tuple[int | None, bytes]:
     """Run a command as `compose exec` does. Return its exit status, or None if it took too long, and the end of its output."""
     vm_id, output, started_s = vm.record.vm_id, b"", time.monotonic()
     guest = Guest(connect=lambda program: open_session(session.api, vm_id, program, permit=session.permit("vm.exec", vm_id)))
@@ -129,7 +129,7 @@ def run_check(session: Session, vm: ObservedVm, arguments: tuple[str, ...]) -> t
     return None, output
 
 
-def _failure(session: Session, cause: str, *, details: str = "") -> Finding:
+def _failure(session: AppSession, cause: str, *, details: str = "") -> Finding:
     if fault := machine_fault(session.observe()):
         return Finding(Signal.FAULT, fault, "formation status")
     return Finding(Signal.FAILED, cause, details=details)

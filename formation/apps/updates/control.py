@@ -20,7 +20,7 @@ from formation.api.apps import LIST_WORKFLOWS
 from formation.api.host import LIST_DESTINATIONS, SET_LOGINS
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.records import get_workflow
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.workflows import await_update, cancel, follow, restriction_of, schedule
 from formation.apps.updates.outdated import tagged_services
 from formation.apps.updates.request import KIND, Asked, UpdateRequest
@@ -57,7 +57,7 @@ class PolicyPlan:
         return "; ".join((str(self.request.policy), *self.remarks))
 
 
-def find_workflow(session: Session) -> Workflow | None:
+def find_workflow(session: AppSession) -> Workflow | None:
     """Return the app's update workflow, which may have ended."""
     return get_workflow(session.api, session.owner, update_name(session.name))
 
@@ -67,7 +67,7 @@ def request_of(workflow: Workflow | None) -> UpdateRequest | None:
     return None if workflow is None or workflow.is_ended else replace(unpack(workflow.request, UpdateRequest), asked="")
 
 
-def plan_policy(session: Session, app: AppDefinition, states: Collection[str] = ()) -> PolicyPlan | None:
+def plan_policy(session: AppSession, app: AppDefinition, states: Collection[str] = ()) -> PolicyPlan | None:
     """Compare the files' policy with the app's. None: updates stay off. Raises ConflictError if the cluster is too old."""
     present = request_of(find_workflow(session))
     if not isinstance(app.updates, UpdatePolicy):
@@ -87,7 +87,7 @@ def plan_policy(session: Session, app: AppDefinition, states: Collection[str] = 
     return PolicyPlan("change", wanted, (*remarks, f"until now: {present.policy}"))
 
 
-def apply_policy(session: Session, report: Reporter, plan: PolicyPlan) -> None:
+def apply_policy(session: AppSession, report: Reporter, plan: PolicyPlan) -> None:
     """Apply a plan after its release. That may have brought other registries or nodes, even if the policy stays."""
     if plan.action == "remove":
         turn_off(session, report)
@@ -103,7 +103,7 @@ def apply_policy(session: Session, report: Reporter, plan: PolicyPlan) -> None:
         report("warning", "", f"its unattended updates keep their logins and nodes: {exc.message}")
 
 
-def turn_on(session: Session, report: Reporter, policy: UpdatePolicy) -> None:
+def turn_on(session: AppSession, report: Reporter, policy: UpdatePolicy) -> None:
     """Set an app's policy, and wait until its tags have been checked."""
     _check_version(session)
     if (app := session.observe().app) is None:
@@ -125,18 +125,18 @@ def turn_on(session: Session, report: Reporter, policy: UpdatePolicy) -> None:
     follow(session, report, _start(session, report, request))
 
 
-def turn_off(session: Session, report: Reporter) -> None:
+def turn_off(session: AppSession, report: Reporter) -> None:
     """End an app's updates. One that is changing the live app is finished first, and a rehearsal is removed."""
     from formation.apps.clones.removal import remove_clone
 
     await_update(session, report)
     if (workflow := find_workflow(session)) is not None and not workflow.is_ended:
         cancel(session, workflow)
-        remove_clone(Session(session.api, lambda: session.signer, rehearsal_name(session.name)), report)
+        remove_clone(AppSession(session.api, lambda: session.signer, rehearsal_name(session.name)), report)
     forget_logins(session)
 
 
-def run_now(session: Session, report: Reporter, asked: Asked) -> None:
+def run_now(session: AppSession, report: Reporter, asked: Asked) -> None:
     """Check or update an app whatever the time, and wait for that."""
     if (present := request_of(find_workflow(session))) is None:
         hint = f"turn them on first: formation app updates {session.name} --mode notify"
@@ -144,13 +144,13 @@ def run_now(session: Session, report: Reporter, asked: Asked) -> None:
     follow(session, report, _start(session, report, replace(present, asked=asked)))
 
 
-def forget_logins(session: Session) -> None:
+def forget_logins(session: AppSession) -> None:
     """Remove an app's logins from the owner's nodes. Someone else's node, or an older one, has none."""
     with suppress(DeniedError, NotFoundError):
         _send_logins(session, {})
 
 
-def _start(session: Session, report: Reporter, request: UpdateRequest) -> Workflow:
+def _start(session: AppSession, report: Reporter, request: UpdateRequest) -> Workflow:
     """Start the workflow with the journal of its predecessor, unless that is the same."""
     try:
         owned = claim_node(session.api, session.signer)
@@ -183,7 +183,7 @@ def _start(session: Session, report: Reporter, request: UpdateRequest) -> Workfl
     )
 
 
-def _store_logins(session: Session, report: Reporter, release: AppRelease, request: UpdateRequest) -> None:
+def _store_logins(session: AppSession, report: Reporter, release: AppRelease, request: UpdateRequest) -> None:
     # An app that is down needs its logins again when it is back.
     tagged = tagged_services(session.api, replace(release, outcome=Outcome.APPLIED))
     tags = {f"{tag.host}/{tag.repository}": tag for service, tag in tagged if service.name not in request.policy.excluded}
@@ -193,7 +193,7 @@ def _store_logins(session: Session, report: Reporter, release: AppRelease, reque
         report("note", "", f"your own nodes keep your login for {' and '.join(hosts)}, to pull updates")
 
 
-def _send_logins(session: Session, logins: dict[str, Credentials]) -> None:
+def _send_logins(session: AppSession, logins: dict[str, Credentials]) -> None:
     session.api.post(SET_LOGINS, session.owner, body=msgspec.to_builtins(AppLogins(session.name, logins)))
 
 
@@ -207,7 +207,7 @@ def _with_zone(policy: UpdatePolicy, present: UpdateRequest | None) -> UpdatePol
     return replace(policy, time_zone=policy.time_zone or (present.policy.time_zone if present else local_zone(os.environ)))
 
 
-def _check_version(session: Session) -> None:
+def _check_version(session: AppSession) -> None:
     with suppress(NotFoundError):
         if session.api.fetch(LIST_WORKFLOWS, query={"owner": session.owner})["is_available"]:
             return

@@ -14,7 +14,7 @@ from formation.apps.clones.trial import LIFETIME_S, try_clone_from_client
 from formation.apps.clones.verdict import POLL_S, http_statuses
 from formation.apps.engine.progress import AppProgress, Reporter
 from formation.apps.engine.records import get_workflow
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.steps import Target
 from formation.apps.updates.checks import Checks
 from formation.apps.updates.machine import PASSED, Finding, Signal
@@ -39,7 +39,7 @@ def cannot_start_sealed(finding: Finding) -> Finding:
     return dataclasses.replace(finding, cause=cause, hint="it may need the internet or another app to start")
 
 
-def spare_machines(session: Session, own_nodes: Collection[str]) -> list[str]:
+def spare_machines(session: AppSession, own_nodes: Collection[str]) -> list[str]:
     """Return those of the owner's nodes that hold a copy of the app's data, and do not run it."""
     members = session.observe().members()
     sets = (get_set(session.api, vm.record.vm_id) for vm in members if vm.spec.named_volumes and vm.has_points)
@@ -50,9 +50,9 @@ def spare_machines(session: Session, own_nodes: Collection[str]) -> list[str]:
 class Rehearsal:
     """One command's use of an app's rehearsal clone. `policy` has the owner's check."""
 
-    def __init__(self, session: Session, report: Reporter, policy: UpdatePolicy, timeout_s: float | None) -> None:
+    def __init__(self, session: AppSession, report: Reporter, policy: UpdatePolicy, timeout_s: float | None) -> None:
         self._session, self._report, self._policy, self._timeout_s = session, report, policy, timeout_s
-        self._clone = Session(session.api, lambda: session.signer, rehearsal_name(session.name))
+        self._clone = AppSession(session.api, lambda: session.signer, rehearsal_name(session.name))
         self._renewed_s = 0.0
 
     def run(self, target: Target) -> None:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from formation.api.disks import LIST_DISKS
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.turn import ClaimedTurn, Postponed
 from formation.apps.planning.observed import Observed
 from formation.apps.updates.kernel import update_kernel
@@ -84,7 +84,7 @@ def _digests(tags: Sequence[MovedTag]) -> dict[str, str]:
     return {tag.image: tag.digest for tag in tags}
 
 
-def _without_expired_disks(session: Session, history: History) -> History:
+def _without_expired_disks(session: AppSession, history: History) -> History:
     """Delete the data of undone updates once its time is over. What cannot be deleted now is tried in the next run."""
     if not (expired := {disk_id for disk_id, until_ms in history.retained.items() if until_ms <= now_ms()}):
         return history

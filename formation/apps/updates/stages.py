@@ -14,7 +14,7 @@ from formation.apps.clones.verdict import http_statuses, judge_error
 from formation.apps.engine.gate import await_closed_gate, await_open_gate
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.records import get_workflow
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.turn import ClaimedTurn, Postponed
 from formation.apps.engine.waiting import ServiceError
 from formation.apps.updates.checks import Checks, finding_of
@@ -311,11 +311,11 @@ class Updater:
         return Checks(self._watch.policy, self._attempt.statuses, self._turn.report)
 
 
-def is_owner_busy(session: Session) -> bool:
+def is_owner_busy(session: AppSession) -> bool:
     """Whether the owner is changing the app, or rehearsing a change."""
     return any(_is_active(session, name) for name in (change_name(session.name), expiry_name(rehearsal_name(session.name))))
 
 
-def _is_active(session: Session, name: str) -> bool:
+def _is_active(session: AppSession, name: str) -> bool:
     workflow = get_workflow(session.api, session.owner, name)
     return workflow is not None and workflow.is_active

@@ -6,7 +6,7 @@ from typing import Literal
 
 import msgspec
 
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.updates.control import find_workflow, request_of
 from formation.apps.updates.messages import Message, last_result
 from formation.apps.updates.outdated import tagged_services
@@ -49,7 +49,7 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True):
     last: Message | None = None
 
 
-def update_status(session: Session, app: AppRecord) -> UpdateStatus:
+def update_status(session: AppSession, app: AppRecord) -> UpdateStatus:
     """Read the state. No registry is asked."""
     workflow = find_workflow(session)
     if workflow is None or (request := request_of(workflow)) is None:

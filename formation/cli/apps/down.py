@@ -51,13 +51,13 @@ def remove_app(
     Stops its services in reverse order, and deletes its VMs, routes and networks. Its volumes stay for the next up.
     """
     from formation.apps.deploy.removal import prepare_removal, remove
-    from formation.apps.engine.session import Session
+    from formation.apps.engine.session import AppSession
     from formation.cli.apps.project import find_project, named_volumes
 
     timeout_s = parse_timeout_s(timeout)
     options = ProjectOptions(name=name, files=files, env_files=env_files, directory=project_directory)
     app, directory = find_project(options)
-    session = Session(cli.client, cli.signer, app)
+    session = AppSession(cli.client, cli.signer, app)
     removal = prepare_removal(session, volumes=volumes, named=named_volumes(app, options) if volumes else ())
     if not (yes or is_removal_confirmed(cli, removal, directory)):
         return 1

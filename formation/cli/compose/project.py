@@ -27,7 +27,7 @@ from formation.client.vms.condition import service_of
 from formation.core.errors import FormationError, NotFoundError, UsageError
 
 if TYPE_CHECKING:
-    from formation.apps.engine.session import Session
+    from formation.apps.engine.session import AppSession
     from formation.client.apps.api import Apps
     from formation.compose.definition import AppDefinition
     from formation.compose.load.model import Project as Model
@@ -72,11 +72,11 @@ class Project:
         return cli
 
     @cached_property
-    def session(self) -> Session:
+    def session(self) -> AppSession:
         """The account's connection for this app."""
-        from formation.apps.engine.session import Session
+        from formation.apps.engine.session import AppSession
 
-        return Session(self.cli.client, self.cli.signer, self.name)
+        return AppSession(self.cli.client, self.cli.signer, self.name)
 
     @cached_property
     def apps(self) -> Apps:

@@ -22,7 +22,7 @@ from formation.cli.actions.lookup import find_guest
 from formation.cli.framework.context import Cli
 from formation.cli.framework.terminal_text import DataWriter
 from formation.cli.guest.console import raw_terminal
-from formation.client.session import Session, open_session
+from formation.client.session import GuestSession, open_session
 from formation.core.errors import FormationError, NotRunError, UsageError
 from formation.core.model.guest_exec import Kind, Program, size_payload
 
@@ -31,7 +31,7 @@ _READ_SIZE_BYTES = 64 * 1024
 _INTERRUPT_COUNT_MAX = 2
 
 
-def run_in_guest(cli: Cli, vm_id: str, program: Program | None) -> AbstractContextManager[Session]:
+def run_in_guest(cli: Cli, vm_id: str, program: Program | None) -> AbstractContextManager[GuestSession]:
     """Open a session that runs `program` in a guest, or the usage reporter of `vm top` if `program` is None."""
     return open_session(cli.client, vm_id, program, permit=cli.permit("vm.exec" if program else "vm.attach", vm_id))
 
@@ -101,7 +101,7 @@ def terminal_size() -> tuple[int, int]:
 
 
 @contextmanager
-def _copying_input(session: Session) -> Iterator[None]:
+def _copying_input(session: GuestSession) -> Iterator[None]:
     """Copy stdin in a thread. A read error ends the command, which must not take a part of its input for the whole."""
     failures: list[OSError] = []
 
@@ -140,7 +140,7 @@ def _read_input() -> bytes:
     return b""
 
 
-def _copy_output(session: Session, *, is_raw: bool) -> int | OSError:
+def _copy_output(session: GuestSession, *, is_raw: bool) -> int | OSError:
     """Return the exit status, or the error of a failed write, which the session would report as a broken connection."""
     stdout, stderr = DataWriter(is_raw=is_raw), DataWriter(sys.stderr, is_raw=is_raw)
     for frame in session.frames():

@@ -15,7 +15,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Format, table_lines
 from formation.cli.guest.exec import run_in_guest
 from formation.cli.guest.usage import Sample, parse_sample, usage_between
-from formation.client.session import Session
+from formation.client.session import GuestSession
 from formation.client.vms.condition import label_of, shown_phase
 from formation.core.errors import FormationError
 from formation.core.model.guest_exec import Kind
@@ -111,7 +111,7 @@ def _is_asleep(cli: Cli, vm_id: str) -> bool:
         return False
 
 
-def _samples(session: Session, interval_s: float) -> Iterator[Sample]:
+def _samples(session: GuestSession, interval_s: float) -> Iterator[Sample]:
     session.write(b"\n")
     text = ""
     for frame in session.frames():

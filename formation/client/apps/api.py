@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from formation.apps.clones.record import CloneStatus
     from formation.apps.deploy.proposal import AppPlan
     from formation.apps.deploy.removal import Removal
-    from formation.apps.engine.session import Session
+    from formation.apps.engine.session import AppSession
     from formation.apps.engine.urls import Endpoint
     from formation.apps.status.app_status import AppStatus
     from formation.apps.status.logs import LogLine
@@ -665,14 +665,14 @@ class Apps:
     def _refuse_clone(self, name: str, action: str) -> None:
         refuse_clone(get_app(self._api, self._find_signer().account_id, name), action)
 
-    def _deployment(self, session: Session, number: int, *, has_changed: bool) -> Deployment:
+    def _deployment(self, session: AppSession, number: int, *, has_changed: bool) -> Deployment:
         from formation.apps.engine.urls import app_urls
         from formation.apps.status.app_status import app_vms
 
         urls = app_urls(self._api, session.owner, app_vms(self._api, session.owner, session.name))
         return Deployment(name=session.name, release=number, has_changed=has_changed, urls=urls)
 
-    def _session(self, name: str) -> Session:
-        from formation.apps.engine.session import Session
+    def _session(self, name: str) -> AppSession:
+        from formation.apps.engine.session import AppSession
 
-        return Session(self._api, self._find_signer, name)
+        return AppSession(self._api, self._find_signer, name)

@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from formation.client.intents import network_id_of, sign_permit
 from formation.client.keystore import Signer
 from formation.client.node import Client
-from formation.client.session import Session, open_session
+from formation.client.session import GuestSession, open_session
 from formation.client.trees.progress import REPORT_INTERVAL_S, Meter
 from formation.core.errors import ConflictError, DecodeError, FormationError, HostError, UnavailableError
 from formation.core.model.guest_exec import AGENT, Kind, Program
@@ -29,7 +29,7 @@ INCOMING_COUNT_MAX = 64
 # The guest's error numbers, which need not be this machine's.
 _EAGAIN, _ENOSPC, _EROFS, _EDQUOT, _ENOMEDIUM = 11, 28, 30, 122, 123
 
-Connect = Callable[[bool], AbstractContextManager[Session]]
+Connect = Callable[[bool], AbstractContextManager[GuestSession]]
 """Starts the guest's program. The argument says whether it may write."""
 
 
@@ -44,7 +44,7 @@ class NotMountedError(ConflictError):
 def connector(api: Client, signer: Signer, vm_id: str, volume_path: str) -> Connect:
     """Return what connects to the volume that a running guest has at `volume_path`."""
 
-    def connect(may_write: bool) -> AbstractContextManager[Session]:
+    def connect(may_write: bool) -> AbstractContextManager[GuestSession]:
         program = Program(arguments=(AGENT, "volumes", "tree", volume_path, "write" if may_write else "read"), folder="/")
         return open_session(api, vm_id, program, permit=sign_permit(signer, network_id_of(api), "vm.exec", vm_id))
 
@@ -74,7 +74,7 @@ class Channel:
         self._outgoing: queue.Queue[bytes] = queue.Queue(OUTGOING_COUNT_MAX)
         self._incoming: queue.Queue[bytes | Exception] = queue.Queue(INCOMING_COUNT_MAX)
         self._unsent, self._decoder, self._received = bytearray(), Decoder(), deque[Message]()
-        self._session: Session | None = None
+        self._session: GuestSession | None = None
         self._is_closed = self._has_ended = False
 
     def send(self, message: bytes) -> None:
@@ -125,7 +125,7 @@ class Channel:
             raise _error_of(message)
         return message
 
-    def run(self, connect: Callable[[], AbstractContextManager[Session]]) -> None:
+    def run(self, connect: Callable[[], AbstractContextManager[GuestSession]]) -> None:
         """Read the guest's output until it ends. This is the reading thread."""
         try:
             with connect() as session:
@@ -149,7 +149,7 @@ class Channel:
                 return self._incoming.put(item, timeout=REPORT_INTERVAL_S)
         return None
 
-    def _write(self, session: Session) -> None:
+    def _write(self, session: GuestSession) -> None:
         while not self._is_closed and session.write(self._outgoing.get()):
             pass
 

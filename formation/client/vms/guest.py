@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import NoReturn
 
-from formation.client.session import Session
+from formation.client.session import GuestSession
 from formation.core.errors import HostError
 from formation.core.model.guest_exec import BUSYBOX, Kind, Program
 
@@ -23,7 +23,7 @@ _OUTPUT_SIZE_MAX_BYTES = 32 * 1024
 class Guest:
     """A guest that runs commands."""
 
-    connect: Callable[[Program], AbstractContextManager[Session]]
+    connect: Callable[[Program], AbstractContextManager[GuestSession]]
     note: Callable[[str], None] = lambda _text: None
     """Tells the user what was left out."""
     user: str = ""
@@ -92,14 +92,14 @@ class Guest:
         if invalid:
             raise HostError(f"the guest sent an invalid archive: {invalid}", hint="check whether the guest is out of memory")
 
-    def _start(self, *arguments: str) -> AbstractContextManager[Session]:
+    def _start(self, *arguments: str) -> AbstractContextManager[GuestSession]:
         return self.connect(Program(arguments=(BUSYBOX, *arguments), user=self.user))
 
 
 class _Writer(io.RawIOBase):
     """A file object that writes to the stdin of the guest's tar."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: GuestSession) -> None:
         self._session = session
         self.size_bytes = 0
 
@@ -116,7 +116,7 @@ class _Writer(io.RawIOBase):
 class ArchiveStream(io.RawIOBase):
     """A file object that reads the stdout of the guest's tar."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: GuestSession) -> None:
         self._frames = session.frames()
         self._rest = memoryview(b"")
         self._stderr = b""
@@ -157,7 +157,7 @@ class ArchiveStream(io.RawIOBase):
         return False
 
 
-def _finish(session: Session) -> tuple[int, bytes, bytes]:
+def _finish(session: GuestSession) -> tuple[int, bytes, bytes]:
     stdout = stderr = b""
     for frame in session.frames():
         if frame.kind is Kind.EXIT:

@@ -10,7 +10,7 @@ from typing import Protocol
 import trio
 
 from formation.core.errors import UnavailableError
-from formation.net.ingress.target import Target
+from formation.net.ingress.target import GuestAddress
 
 DATAGRAM_SIZE_MAX_BYTES = 65_535
 
@@ -28,7 +28,7 @@ class Datagrams(Protocol):
 class DatagramSocket:
     """A connected UDP socket. Raises `UnavailableError` without a route."""
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: GuestAddress) -> None:
         try:
             with contextlib.ExitStack() as undo:
                 self._socket = undo.enter_context(target.open_socket(socket.SOCK_DGRAM))

@@ -23,7 +23,7 @@ KEEPALIVE_COUNT = 90
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class GuestAddress:
     """An address of a guest's port."""
 
     place: Place

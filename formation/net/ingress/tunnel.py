@@ -33,7 +33,7 @@ from formation.core.spec import Transport
 from formation.net.ingress.control import Backend
 from formation.net.ingress.datagrams import DatagramSocket
 from formation.net.ingress.routing_table import FindPlace
-from formation.net.ingress.target import Target
+from formation.net.ingress.target import GuestAddress
 from formation.net.nat.udp_over_stream import DatagramStream
 from formation.p2p.limits.concurrency import Slots
 from formation.p2p.router.framing import receive_frame, request_on
@@ -103,7 +103,7 @@ class IngressStreams:
         self._opened: WeakValueDictionary[str, trio.CapacityLimiter] = WeakValueDictionary()
         self.serve(GuestPort, self._published_target)
 
-    def serve(self, kind: type[Wanted], target_of: Callable[[NodeId, Wanted], Target | None]) -> None:
+    def serve(self, kind: type[Wanted], target_of: Callable[[NodeId, Wanted], GuestAddress | None]) -> None:
         """Serve one kind of request. `target_of` returns the local address of a port if the caller may use it."""
         self.p2p.serve_stream(_PROTOCOLS[kind], partial(self._serve, kind, target_of), is_bulk=True)
 
@@ -123,7 +123,7 @@ class IngressStreams:
           FormationError: the guest or its node did not accept the connection.
         """
         if backend.place is not None:
-            async with await Target(backend.place).connect() as guest:
+            async with await GuestAddress(backend.place).connect() as guest:
                 yield guest
             return
         wanted = GuestPort(backend.vm_id, backend.guest_port)
@@ -136,7 +136,7 @@ class IngressStreams:
                 if backend.direct is None:
                     raise
                 await stack.aclose()
-                yield await stack.enter_async_context(await Target(backend.direct, self.namespace()).connect())
+                yield await stack.enter_async_context(await GuestAddress(backend.direct, self.namespace()).connect())
                 return
             await request_on(stream, encode(wanted), timeout_s=ANSWER_TIMEOUT_S)
             yield stream
@@ -155,7 +155,7 @@ class IngressStreams:
         return stream
 
     async def _serve(
-        self, kind: type[Wanted], target_of: Callable[[NodeId, Wanted], Target | None], caller: NodeId, stream: ByteStream
+        self, kind: type[Wanted], target_of: Callable[[NodeId, Wanted], GuestAddress | None], caller: NodeId, stream: ByteStream
     ) -> None:
         try:
             with self._slots.take(caller):
@@ -172,9 +172,9 @@ class IngressStreams:
             log.info("ingress.refused", asker=caller, reason=exc.message)
             await _refuse(stream, exc)
 
-    def _published_target(self, _caller: NodeId, wanted: GuestPort) -> Target | None:
+    def _published_target(self, _caller: NodeId, wanted: GuestPort) -> GuestAddress | None:
         place = self.place_of(wanted.vm_id, wanted.port) if self.is_published(wanted.vm_id, wanted.port) else None
-        return None if place is None else Target(place)
+        return None if place is None else GuestAddress(place)
 
 
 async def _receive(stream: ByteStream, kind: type[Wanted]) -> Wanted:
@@ -185,7 +185,7 @@ async def _receive(stream: ByteStream, kind: type[Wanted]) -> Wanted:
         raise DecodeError("timed out waiting for the ingress request") from None
 
 
-async def _serve_datagrams(stream: ByteStream, target: Target) -> None:
+async def _serve_datagrams(stream: ByteStream, target: GuestAddress) -> None:
     caller = DatagramStream(stream)
     with closing(DatagramSocket(target)) as guest:
         await stream.send_all(encode_response(b""))

@@ -19,7 +19,7 @@ from formation.net.config.visitor_rules import MaskedPort
 from formation.net.config.visitors import is_outside, visitor_of
 from formation.net.host.public_address import LOOPBACK
 from formation.net.ingress.control import Place
-from formation.net.ingress.target import Target
+from formation.net.ingress.target import GuestAddress
 from formation.net.lease import NicLease
 from formation.net.mesh import MeshService
 from formation.net.service import NetService
@@ -57,7 +57,7 @@ class LastHop:
         """Return `masked_ports` for all of them."""
         return frozenset(port for lease in self.net.leases() if lease.mesh for port in self._masked_of(lease))
 
-    def target(self, vm_id: str, transport: str, port: int, visitor: IPv4Address) -> Target:
+    def target(self, vm_id: str, transport: str, port: int, visitor: IPv4Address) -> GuestAddress:
         """Return where to connect for a visitor. Raises `UnavailableError`."""
         lease, address = self.net.lease(vm_id), self.state.view.guest_ipv4_address(vm_id)
         if lease is None:
@@ -67,16 +67,16 @@ class LastHop:
             hidden = ((each.transport, each.port) for each in self._masked_of(lease) if not each.shows_private)
             # The service may listen only on the user-mode network.
             if listener and is_private and (transport, port) in hidden:
-                return Target(listener)
-            return Target((str(address), port), self.mesh.namespace, visitor)
+                return GuestAddress(listener)
+            return GuestAddress((str(address), port), self.mesh.namespace, visitor)
         if listener is None:
             raise UnavailableError("the guest's node neither listens on the port nor has the mesh", hint="formation doctor")
         if lease.app_vm_id and not is_private:
             message = "the guest's node has no mesh, so a visitor from outside would appear with a private address"
             raise UnavailableError(message, hint="run formation doctor on that node")
-        return Target(listener)
+        return GuestAddress(listener)
 
-    def target_of_held(self, listener: Place, client_host: str) -> Target:
+    def target_of_held(self, listener: Place, client_host: str) -> GuestAddress:
         """Return where to pass a connection that a sleeping guest's listener has accepted. Raises `UnavailableError`."""
         visitor = visitor_of(client_host, self.state.view.ipv4_range())
         for lease in () if IPv4Address(client_host).is_loopback else self.net.leases():
@@ -84,7 +84,7 @@ class LastHop:
                 if (target := self.target(lease.vm_id, "tcp", port.guest_port, visitor)).visitor:
                     return target
         # The same address, so that a remote client does not appear to come from the host's loopback.
-        return Target(listener)
+        return GuestAddress(listener)
 
     def _masked_of(self, lease: NicLease) -> Iterator[MaskedPort]:
         if (vm := self.state.view.vm(lease.vm_id)) is not None:

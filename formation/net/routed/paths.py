@@ -17,7 +17,7 @@ from formation.net.config.visitors import visitor_of
 from formation.net.ingress.balancer import Connect
 from formation.net.ingress.control import Backend
 from formation.net.ingress.datagrams import Datagrams, DatagramSocket
-from formation.net.ingress.target import Target
+from formation.net.ingress.target import GuestAddress
 from formation.net.ingress.tunnel import GuestPort, IngressStreams, RoutedPort, Visit
 from formation.net.mesh import MeshService
 from formation.net.nat.udp_over_stream import DatagramStream
@@ -87,11 +87,11 @@ class GuestPaths:
     def _is_local(self, backend: Backend) -> bool:
         return backend.node_id in ("", self.node_id)
 
-    def _target(self, backend: Backend, transport: Transport, visitor: IPv4Address) -> Target | None:
+    def _target(self, backend: Backend, transport: Transport, visitor: IPv4Address) -> GuestAddress | None:
         if self._is_local(backend):
             return self.last_hop.target(backend.vm_id, transport, backend.guest_port, visitor)
         # An older node ignores the visitor.
-        return None if backend.direct is None else Target(backend.direct, self.mesh.namespace, visitor)
+        return None if backend.direct is None else GuestAddress(backend.direct, self.mesh.namespace, visitor)
 
     def _through_node(
         self, backend: Backend, transport: Transport, visitor: IPv4Address, *, is_routed: bool

@@ -32,7 +32,7 @@ from formation.net.ingress.balancer import Balancer, raise_file_limit, usable
 from formation.net.ingress.control import Backend, Place
 from formation.net.ingress.open_ports import private_grants
 from formation.net.ingress.routing_table import BACKEND_COUNT_MAX, is_published
-from formation.net.ingress.target import Target
+from formation.net.ingress.target import GuestAddress
 from formation.net.ingress.tunnel import IngressStreams, RoutedPort, Visit
 from formation.net.mesh import MeshService
 from formation.net.routed.flows import serve_flows
@@ -301,12 +301,12 @@ class RoutedPorts:
         problem = "" if is_open else self._why_not_wanted(port, reserved) or failed
         return PortStatus(port=port, is_here=is_here, is_live=any(map(self.names.is_live, machines)), problem=problem)
 
-    def _target_without_visitor(self, caller: NodeId, wanted: RoutedPort) -> Target | None:
+    def _target_without_visitor(self, caller: NodeId, wanted: RoutedPort) -> GuestAddress | None:
         is_allowed = self._is_owners(caller, wanted) and self._is_routed(wanted)
         place = self.net.published_address(wanted.vm_id, wanted.port, wanted.transport) if is_allowed else None
-        return None if place is None else Target(place)
+        return None if place is None else GuestAddress(place)
 
-    def _target_for_visit(self, caller: NodeId, wanted: Visit) -> Target | None:
+    def _target_for_visit(self, caller: NodeId, wanted: Visit) -> GuestAddress | None:
         is_owners = self._is_owners(caller, wanted)
         is_public = wanted.transport == "tcp" and self.streams.is_published(wanted.vm_id, wanted.port)
         if not (is_public or (is_owners and self._is_routed(wanted))):

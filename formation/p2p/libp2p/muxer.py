@@ -1,4 +1,4 @@
-"""A Yamux muxer for py-libp2p that drives a Yamux `Session` directly from the socket.
+"""A Yamux muxer for py-libp2p that drives a Yamux `YamuxSession` directly from the socket.
 
 It replaces the library's muxer (0.8.1), which costs ten scheduler rounds per message, breaks on large frames, cancelled writes
 and paused readers, and takes 15 minutes to notice a dead peer. Here one task per connection reads the socket, decrypts each
@@ -36,7 +36,7 @@ from libp2p.stream_muxer.exceptions import MuxedConnUnavailable, MuxedStreamEOF,
 
 from formation.core.errors import DecodeError
 from formation.core.linux.syscalls import TCP_NOTSENT_LOWAT
-from formation.p2p.libp2p.yamux import Channel, Session
+from formation.p2p.libp2p.yamux import Channel, YamuxSession
 
 # Three missed pings at 2.5 s detect a dead peer in 7.5 to 10 s. A local stall counts as only one.
 PING_INTERVAL_S = 2.5
@@ -211,7 +211,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc] # the library is untyped here
         self._nursery: trio.Nursery | None = None
         self._accepted: deque[Channel] = deque()
         self._has_accepted = trio.Event()
-        self.session = Session(is_initiator=self._is_initiator, send=self._send, on_accept=self._note_accepted)
+        self.session = YamuxSession(is_initiator=self._is_initiator, send=self._send, on_accept=self._note_accepted)
 
     # --- library interface ---
 

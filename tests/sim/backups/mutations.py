@@ -10,7 +10,7 @@ from formation.core.errors import HostError
 from formation.core.spec.mirrors import is_mirror_name
 from formation.core.units import GIB
 from formation.vmm.disks.mirrors.guest_programs import PAUSE_S_MAX
-from formation.vmm.disks.mirrors.session import Session
+from formation.vmm.disks.mirrors.session import MirrorSession
 
 
 async def _nothing(*_, **__):
@@ -43,7 +43,7 @@ def _start_at_once(patch):
     patch.setattr("formation.vmm.disks.mirrors.service.Mirrors.is_prepared", lambda *_: True)
 
 
-def _finished_for_backups(session, *, flushes, finished=Session.finished):
+def _finished_for_backups(session, *, flushes, finished=MirrorSession.finished):
     return finished(session, flushes=True) if flushes else nullcontext()
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from formation.apps.deploy.data.history import history_of
 from formation.apps.deploy.data.renaming import origin_of
 from formation.apps.engine.records import list_apps
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.client.trees.sealed_paths import open_services
 from formation.compose.definition import AppDefinition
@@ -47,7 +47,7 @@ class PathUse:
         return not os.path.isfile(inner) or is_live_file(inner, "")
 
 
-def find_other_uses(session: Session, app: AppDefinition, observed: Observed) -> list[PathUse]:
+def find_other_uses(session: AppSession, app: AppDefinition, observed: Observed) -> list[PathUse]:
     """Return the mounts of the account's other apps. While the app has new mounts, add those of the projects near it."""
     sources = [each.source for service in app.services for each in service.bind_mounts]
     if app.directory is None or not sources:

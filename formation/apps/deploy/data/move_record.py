@@ -8,7 +8,7 @@ from typing import Literal
 
 import msgspec
 
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.client.images.lookup import read_value
 from formation.client.images.session import ImageSession
@@ -37,7 +37,7 @@ class MoveRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The account's volumes that get Docker's data."""
 
 
-def read_move(session: Session) -> MoveRecord | None:
+def read_move(session: AppSession) -> MoveRecord | None:
     """Return the record of the app's last move, if there is one."""
     with suppress(msgspec.DecodeError, UnicodeDecodeError):
         value = read_value(ImageSession(session.api, lambda: session.signer), _key(session))
@@ -45,19 +45,19 @@ def read_move(session: Session) -> MoveRecord | None:
     return None
 
 
-def write_move(session: Session, record: MoveRecord | None) -> None:
+def write_move(session: AppSession, record: MoveRecord | None) -> None:
     """Store the record, or remove it."""
     session.put(_key(session), None if record is None else msgspec.json.encode(record))
 
 
-def forget_move(session: Session) -> None:
+def forget_move(session: AppSession) -> None:
     """Forget the move of an app whose history is deleted, except which of the remaining volumes have a copy from Docker."""
     if (record := read_move(session)) is not None:
         volumes = tuple(row["name"] for row in session.volumes() if row["name"] in record.volumes)
         write_move(session, MoveRecord(phase="undone", release=0, containers={}, volumes=volumes) if volumes else None)
 
 
-def unfinished_move_questions(session: Session, observed: Observed) -> Iterator[str]:
+def unfinished_move_questions(session: AppSession, observed: Observed) -> Iterator[str]:
     """Ask before an ordinary deployment starts services on what an unfinished move has left."""
     if not observed.releases or has_started(observed) or (record := read_move(session)) is None:
         return
@@ -74,5 +74,5 @@ def has_started(observed: Observed) -> bool:
     return any(spec.desired is not Desired.STOPPED and not spec.is_in_maintenance and not is_auxiliary(spec) for spec in specs)
 
 
-def _key(session: Session) -> str:
+def _key(session: AppSession) -> str:
     return f"app-move/{session.name}"

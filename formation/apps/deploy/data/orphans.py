@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Target
 from formation.client.volumes import Volumes
 
 
-def orphan_questions(session: Session, target: Target, observed: Observed, *, shown: Target | None = None) -> Iterator[str]:
+def orphan_questions(session: AppSession, target: Target, observed: Observed, *, shown: Target | None = None) -> Iterator[str]:
     """Yield a question for each such volume, except those of a target that was already `shown`."""
     names = {*target.volumes, *target.external_volumes}
     names -= {name for vm in observed.vms.values() if vm.is_up for name in vm.spec.named_volumes}

@@ -14,7 +14,7 @@ from formation.apps.deploy.data.losses import data_questions
 from formation.apps.deploy.data.sharing import sharing_questions
 from formation.apps.deploy.data.transfers import Transfers, plan_transfers
 from formation.apps.deploy.sources import LocalImage, Pull, Sources
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.release import release_service
 from formation.apps.planning.steps import Target
@@ -65,7 +65,7 @@ class Wanted:
 
 
 def wanted_by(
-    session: Session, app: AppDefinition, sources: Sources, observed: Observed, request: Request, *, yes: bool = False
+    session: AppSession, app: AppDefinition, sources: Sources, observed: Observed, request: Request, *, yes: bool = False
 ) -> Wanted:
     """Return what a request means now. Nothing is changed.
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from formation.apps.deploy.data.history import has_run
 from formation.apps.engine.guest_trees import running_tree
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Target
 from formation.client.trees.local import LocalTree
@@ -20,7 +20,7 @@ _SOCKET = "a Unix socket ({}), which does not connect two VMs"
 
 
 def sharing_questions(
-    session: Session, app: AppDefinition, target: Target, observed: Observed, local: Mapping[BindMount, LocalTree]
+    session: AppSession, app: AppDefinition, target: Target, observed: Observed, local: Mapping[BindMount, LocalTree]
 ) -> Iterator[str]:
     """Yield a question for each such volume that a service is to mount through the network for the first time."""
     newest = {each.name: each for release in observed.releases if has_run(release) for each in release.services}
@@ -43,7 +43,7 @@ def _shared(service: ServiceRelease) -> list[str]:
     return list(dict.fromkeys(each.volume for each in (guest.shared if guest else ())))
 
 
-def _content(session: Session, volume: str, observed: Observed, local: Mapping[BindMount, LocalTree]) -> str:
+def _content(session: AppSession, volume: str, observed: Observed, local: Mapping[BindMount, LocalTree]) -> str:
     """Say what a volume has, or is about to get, that needs a local file system."""
     found = [(tree.databases, tree.sockets) for record, tree in local.items() if record.volume == volume]
     is_known = volume not in observed.volumes or not observed.volumes[volume].node_id

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from formation.apps.deploy.data.history import has_run
 from formation.apps.engine.guest_trees import running_tree
 from formation.apps.engine.kept_edits import unapplied_edits
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed, has_failed
 from formation.apps.planning.steps import FetchData, Problem, SendData, Target
 from formation.client.trees.guest import GuestTree, Merge, Prefer
@@ -71,7 +71,7 @@ class Transfers:
 
 
 def plan_transfers(
-    session: Session, app: AppDefinition, target: Target, observed: Observed, *, prefer: Prefer | None
+    session: AppSession, app: AppDefinition, target: Target, observed: Observed, *, prefer: Prefer | None
 ) -> Transfers:
     """Compare the data of the services that are being deployed with the local files."""
     transfers = Transfers(prefer=prefer)
@@ -137,7 +137,7 @@ def _plan_fetch(transfers: Transfers, old: BindMount, path: Path, excluded: tupl
         transfers.questions.append(f"{old.source} becomes a host folder, and gets the changes that its services have made")
 
 
-def _plan_send(transfers: Transfers, session: Session, record: BindMount, local: LocalTree, observed: Observed) -> None:
+def _plan_send(transfers: Transfers, session: AppSession, record: BindMount, local: LocalTree, observed: Observed) -> None:
     if not local.exists or (local.is_empty and not record.subpath):
         return
     tree, is_sent = running_tree(session, record.volume, record.subpath, observed), _was_sent(record, transfers, observed)

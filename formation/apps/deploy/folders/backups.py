@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.backup.folders.choice import include_command, mounted_folders
 from formation.backup.folders.messages import FolderRequest, FolderResult, FolderTask
@@ -29,7 +29,7 @@ class FolderBackups:
     notes: tuple[str, ...]
 
 
-def plan_folder_backups(session: Session, app: AppDefinition, observed: Observed) -> FolderBackups:
+def plan_folder_backups(session: AppSession, app: AppDefinition, observed: Observed) -> FolderBackups:
     """Plan for an app whose services are tied to their nodes. Nothing is changed."""
     choices, added, notes = folder_choices(session.api, session.owner), [], []
     earlier = [each for release in observed.releases for each in mounted_folders(release)]
@@ -69,7 +69,7 @@ def _each_once(app: AppDefinition) -> Iterator[tuple[str, HostFolder]]:
     yield from {folder.source: (node_id, folder) for node_id, folder in uses if node_id}.values()
 
 
-def measure_folder(session: Session, node_id: str, path: Path) -> FolderResult | None:
+def measure_folder(session: AppSession, node_id: str, path: Path) -> FolderResult | None:
     """Have a folder's node add up its size, for a few seconds."""
     task = FolderTask(action="measure", node_id=node_id, account=session.owner, share=folder_share_name(path), path=str(path))
     try:

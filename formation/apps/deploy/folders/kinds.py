@@ -14,7 +14,7 @@ from pathlib import Path, PurePosixPath
 from formation.apps.deploy.data.common_paths import PathUse
 from formation.apps.deploy.data.folder_names import has_state_name, is_in_state_directory, is_library_name
 from formation.apps.deploy.folders.backups import measure_folder
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.backup.folders.choice import include_command
 from formation.backup.folders.messages import FolderResult
@@ -85,7 +85,7 @@ def guess_kind(evidence: Evidence) -> tuple[FolderKind, str]:
 
 
 def plan_kinds(
-    session: Session, app: AppDefinition, observed: Observed, others: Sequence[PathUse], *, may_ask: bool
+    session: AppSession, app: AppDefinition, observed: Observed, others: Sequence[PathUse], *, may_ask: bool
 ) -> KindPlan:
     """Plan for an app whose services are tied to their nodes. Nothing is changed."""
     had_mirror = any(mirror_of(service.spec) for release in observed.releases for service in release.services)

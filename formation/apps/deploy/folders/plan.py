@@ -15,7 +15,7 @@ from formation.api.apps import LIST_FOLDERS, OFFER_FOLDER, OfferResult, ShownFol
 from formation.apps.deploy.data.history import as_deployed
 from formation.apps.deploy.folders.backups import plan_folder_backups
 from formation.apps.deploy.folders.kinds import KindPlan
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Problem
 from formation.client.backups.folders import choose_folder, choose_kind
@@ -52,7 +52,7 @@ class FolderPlan:
         return frozenset(folder_share_name(each.source) for service in self.app.services for each in service.folders)
 
 
-def plan_folders(session: Session, app: AppDefinition, observed: Observed) -> FolderPlan:
+def plan_folders(session: AppSession, app: AppDefinition, observed: Observed) -> FolderPlan:
     """Choose the nodes of an app's host folders, and check the offers that are needed. Nothing is changed."""
     if not any(service.folders for service in app.services):
         return FolderPlan(app=app)
@@ -77,7 +77,9 @@ def plan_folders(session: Session, app: AppDefinition, observed: Observed) -> Fo
     )
 
 
-def replaceable_folders(session: Session, loaded: AppDefinition, observed: Observed, paths: Iterable[Path]) -> frozenset[Path]:
+def replaceable_folders(
+    session: AppSession, loaded: AppDefinition, observed: Observed, paths: Iterable[Path]
+) -> frozenset[Path]:
     """Return those of an app's host folders that can be volumes instead, as in version 0.2.0.
 
     Such a directory is empty, and neither the files nor a release have given it a kind. No node offers it in any way, because
@@ -99,7 +101,7 @@ def _sources(app: AppDefinition) -> set[Path]:
     return {folder.source for service in app.services for folder in service.folders}
 
 
-def offer_folders(session: Session, plan: FolderPlan) -> None:
+def offer_folders(session: AppSession, plan: FolderPlan) -> None:
     """Make a confirmed plan's offers, record its choices, and return once placement can see the offers."""
     account = Account(session.api, lambda: session.signer)
     for share in dict.fromkeys((*plan.backed_up, *plan.kinds.included)):
@@ -111,7 +113,7 @@ def offer_folders(session: Session, plan: FolderPlan) -> None:
 
 
 class _Planner:
-    def __init__(self, session: Session, observed: Observed, shown: ShownFolders) -> None:
+    def __init__(self, session: AppSession, observed: Observed, shown: ShownFolders) -> None:
         self._session, self._observed = session, observed
         self._here, self._may_offer = shown["node_id"], shown["may_offer"]
         self._missing = {row["share"]: row["missing"] for row in shown["folders"] if row["account"] == session.owner}
@@ -196,7 +198,7 @@ class _Planner:
         return self._observed.node_labels.get(node_id, {}).get("node", "a node that has left")
 
 
-def _offer(session: Session, folder: HostFolder, *, is_preview: bool) -> OfferResult:
+def _offer(session: AppSession, folder: HostFolder, *, is_preview: bool) -> OfferResult:
     body = {"path": str(folder.source), "account": session.owner, "is_read_only": folder.is_read_only, "is_preview": is_preview}
     return session.api.post(OFFER_FOLDER, body=body | ({"may_create": True} if folder.is_new else {}))
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 import msgspec
 
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Problem
 from formation.client.vms.networks import name_network, read_docker_names
@@ -59,7 +59,7 @@ def plan_networks(app: AppDefinition, observed: Observed) -> NetworkPlan:
     return NetworkPlan(created=created, docker_names=docker_names, questions=questions, notes=tuple(notes))
 
 
-def prepare_networks(session: Session, plan: NetworkPlan, app: AppDefinition, observed: Observed) -> Observed:
+def prepare_networks(session: AppSession, plan: NetworkPlan, app: AppDefinition, observed: Observed) -> Observed:
     """Carry out a confirmed plan, and return the account as it is then. `observed` must be recent."""
     recorded = observed.network_table.docker_names
     for name, wanted in plan.docker_names.items():
@@ -76,7 +76,7 @@ def prepare_networks(session: Session, plan: NetworkPlan, app: AppDefinition, ob
     return plan.applied_to(observed)
 
 
-def forget_names(session: Session, observed: Observed) -> None:
+def forget_names(session: AppSession, observed: Observed) -> None:
     """Remove the names of an app whose history has been deleted, and those of its networks that are gone."""
     table, projects = read_docker_names(session.api, session.owner)
     used = {name for release in observed.releases for service in release.services for name in service.spec.networks}

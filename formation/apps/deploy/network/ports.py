@@ -8,7 +8,7 @@ import msgspec
 
 from formation.api.apps import CHECK_PORTS, CheckedNode
 from formation.apps.deploy.network.visitors import visitor_notes
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.urls import node_ports
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Target
@@ -38,7 +38,7 @@ _DNS_FIX = "if that is systemd-resolved, bind the port to the machine's LAN addr
 
 
 def port_notes(
-    session: Session, target: Target, observed: Observed, placement: Mapping[str, Sequence[str]], freed: Collection[str] = ()
+    session: AppSession, target: Target, observed: Observed, placement: Mapping[str, Sequence[str]], freed: Collection[str] = ()
 ) -> list[str]:
     """Return the notes about ports and their visitors.
 

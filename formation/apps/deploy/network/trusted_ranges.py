@@ -11,7 +11,7 @@ from itertools import islice
 from pathlib import Path
 
 from formation.apps.access.permissions import get_access
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.compose.definition import AppDefinition, ServiceDefinition
 from formation.core.spec.visitors import is_proxy_image
 
@@ -32,7 +32,7 @@ _PRIVATE_RULES = (
 )
 
 
-def trusted_range_notes(session: Session, app: AppDefinition) -> Iterator[str]:
+def trusted_range_notes(session: AppSession, app: AppDefinition) -> Iterator[str]:
     """Yield a note for each setting that lists a range of Docker's, but not that of the mesh."""
     found = [(service.name, *each) for service in app.services for each in trusted_ranges(service)]
     shown = get_access(session.api, session.owner, session.name) if found else None

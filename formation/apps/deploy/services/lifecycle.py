@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 
 from formation.apps.engine.deployer import Deployer
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.engine.workflows import await_update
 from formation.apps.planning.lifecycle import plan_start, plan_stop, selected
 from formation.apps.planning.observed import ObservedVm, service_of
@@ -26,7 +26,7 @@ _SET_TIMEOUT = f'echo "$1" >{GUEST_HOME}/vm/stop_timeout_s'
 _SIGNAL = f'read -r pid <{GUEST_HOME}/cgroup/service/cgroup.procs && kill -s "$1" "$pid"'
 
 
-def stop_services(session: Session, services: Collection[str], report: Reporter) -> tuple[str, ...]:
+def stop_services(session: AppSession, services: Collection[str], report: Reporter) -> tuple[str, ...]:
     """Stop services, and return the names of those that were running."""
     await_update(session, report)
     observed, started_s = session.observe(), time.monotonic()
@@ -42,7 +42,13 @@ def stop_services(session: Session, services: Collection[str], report: Reporter)
 
 
 def start_services(
-    session: Session, services: Collection[str], report: Reporter, *, is_restart: bool, must_run: bool, timeout_s: float | None
+    session: AppSession,
+    services: Collection[str],
+    report: Reporter,
+    *,
+    is_restart: bool,
+    must_run: bool,
+    timeout_s: float | None,
 ) -> tuple[str, ...]:
     """Start or restart services, and return the names of those that had to be waited for."""
     await_update(session, report)
@@ -59,7 +65,7 @@ def start_services(
     return tuple(each.name for each in plan.services if each.steps)
 
 
-def signal_services(session: Session, services: Collection[str], signal: str, report: Reporter) -> None:
+def signal_services(session: AppSession, services: Collection[str], signal: str, report: Reporter) -> None:
     """Send a signal, named as in `SIGNAL_NUMBERS`, to the main process of each running VM of these services."""
     if not (vms := _running(session, services, wakes=True)):
         raise ConflictError(f"cannot send SIG{signal}: no such service is running", hint=f"formation app show {session.name}")
@@ -69,7 +75,7 @@ def signal_services(session: Session, services: Collection[str], signal: str, re
 
 
 @contextmanager
-def stopping_within(session: Session, services: Collection[str], timeout_s: int | None, report: Reporter) -> Iterator[None]:
+def stopping_within(session: AppSession, services: Collection[str], timeout_s: int | None, report: Reporter) -> Iterator[None]:
     """Give services that stop during the block only this long before SIGKILL. None leaves them their own timeout.
 
     A node enforces the VM's own timeout, so this can only shorten it.
@@ -97,7 +103,7 @@ def stopping_within(session: Session, services: Collection[str], timeout_s: int 
                     _run_script(session, vm, _SET_TIMEOUT, str(stop_timeout_s(vm.spec.process)))
 
 
-def _running(session: Session, services: Collection[str], *, wakes: bool) -> list[ObservedVm]:
+def _running(session: AppSession, services: Collection[str], *, wakes: bool) -> list[ObservedVm]:
     """Return the VMs whose guests can run a command. An app VM or a file server counts only if it is named."""
     return [
         vm
@@ -110,7 +116,7 @@ def _running(session: Session, services: Collection[str], *, wakes: bool) -> lis
     ]
 
 
-def _run_script(session: Session, vm: ObservedVm, script: str, argument: str) -> None:
+def _run_script(session: AppSession, vm: ObservedVm, script: str, argument: str) -> None:
     vm_id, program = vm.record.vm_id, Program(arguments=(BUSYBOX, "sh", "-c", script, "sh", argument))
     done = run_program(session.api, vm_id, program, permit=session.permit("vm.exec", vm_id))
     if done.status:

@@ -17,7 +17,7 @@ from formation.apps.deploy.sources import Sources
 from formation.apps.engine.heartbeat import left_stopped
 from formation.apps.engine.placement import plan_with_placement
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.lifecycle import dependencies_of
 from formation.apps.planning.observed import service_of
 from formation.apps.planning.regrouping import SERVER_SIZE, Regrouping
@@ -46,7 +46,7 @@ _PRIVILEGES_NOTE = (
 class Regroup:
     """One regrouping of an app. Raises `NotFoundError` or `ConflictError` if the app cannot be regrouped."""
 
-    def __init__(self, session: Session, images: ImageSession, *, separates: bool) -> None:
+    def __init__(self, session: AppSession, images: ImageSession, *, separates: bool) -> None:
         self._session, self._images, self._separates = session, images, separates
         self._observed = observed = session.observe()
         if not (releases := list(filter(has_run, observed.releases))):

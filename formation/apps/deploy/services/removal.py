@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from formation.apps.deploy.removal import Removal, removal_request, start_removal
 from formation.apps.engine.progress import Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.planning.lifecycle import plan_service_removal
 from formation.apps.planning.observed import service_of
 from formation.client.images.session import ImageSession
@@ -40,7 +40,7 @@ def narrowed(removal: Removal, services: Collection[str], *, only_anonymous: boo
     )
 
 
-def remove_services(session: Session, removal: Removal, report: Reporter) -> None:
+def remove_services(session: AppSession, removal: Removal, report: Reporter) -> None:
     """Carry out a removal that was `narrowed` and confirmed. The next `up` creates the VMs again."""
     services = {service_of(removal.observed.vms[name].spec) for name in removal.vms}
     start_removal(session, report, removal_request(removal, services=frozenset(services)), removal.observed)

@@ -10,7 +10,7 @@ from formation.api.images import FoundImage
 from formation.apps.deploy.data.history import as_deployed
 from formation.apps.deploy.sources import Source, Sources
 from formation.apps.engine.progress import OnProgress, Reporter
-from formation.apps.engine.session import Session
+from formation.apps.engine.session import AppSession
 from formation.apps.updates.outdated import keep_if_unchanged
 from formation.client.images.background import BackgroundPulls
 from formation.client.images.session import ImageSession
@@ -24,7 +24,7 @@ from formation.core.errors import FormationError, error_from_code
 class Upgrade:
     """Makes the images of all or some of an app's services. Its methods return the digests by service."""
 
-    session: Session
+    session: AppSession
     images: ImageSession
     app: AppDefinition
     services: Collection[str]

@@ -40,7 +40,7 @@ _WANTED = ChangeFilter(topics=frozenset({Topic.COMMITTEE}), levels=frozenset({Le
 log = structlog.get_logger(__name__)
 
 
-class Target(NamedTuple):
+class InvitedPeer(NamedTuple):
     """A peer to stay connected to."""
 
     node_id: NodeId
@@ -71,12 +71,12 @@ def _joining(local: LocalNode) -> list[Invitation]:
     ]
 
 
-def targets(local: LocalNode) -> list[Target]:
+def targets(local: LocalNode) -> list[InvitedPeer]:
     """Return the peers that this node dials now."""
-    found = [Target(NodeId(each.node_id), each.dial, True) for each in _members(local) if each.node_id != local.node_id]
+    found = [InvitedPeer(NodeId(each.node_id), each.dial, True) for each in _members(local) if each.node_id != local.node_id]
     is_voter = local.node_id in local.state.view.voter_ids()
     joining = (e for e in _joining(local) if is_voter or (local.settings.data_dir / DIRECTORY_NAME / e.key.hex()).exists())
-    found += [Target(node_id_of(each.key), each.dial, False) for each in joining]
+    found += [InvitedPeer(node_id_of(each.key), each.dial, False) for each in joining]
     return found[:TARGET_COUNT_MAX]
 
 
@@ -90,7 +90,7 @@ class DialOut:
 
     async def run(self) -> None:
         """Follow the state until cancelled."""
-        scopes: dict[Target, trio.CancelScope] = {}
+        scopes: dict[InvitedPeer, trio.CancelScope] = {}
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch)
             while True:
@@ -109,14 +109,14 @@ class DialOut:
         async for _ in self._local.state.changes(wanted=_WANTED):
             self._changed.set()
 
-    async def _keep_connected(self, target: Target, scope: trio.CancelScope) -> None:
+    async def _keep_connected(self, target: InvitedPeer, scope: trio.CancelScope) -> None:
         with scope:
             while True:
                 await self._connect(target)
                 await self._local.p2p.wait_disconnected(target.node_id)
                 await trio.sleep(RETRY_FIRST_S)
 
-    async def _connect(self, target: Target) -> None:
+    async def _connect(self, target: InvitedPeer) -> None:
         backoff, begun_s, reported = Backoff(self._rng, first_s=RETRY_FIRST_S, max_s=RETRY_MAX_S), trio.current_time(), False
         while True:
             try:

@@ -9,7 +9,7 @@ from formation.api.host import OPEN_DASHBOARD, DashboardLink
 from formation.core.errors import DeniedError, NotFoundError, UsageError
 from formation.node.features.dashboard.pairing import Listeners
 from formation.node.features.dashboard.server import Dashboard
-from formation.node.features.dashboard.sessions import Grant, Identity, Session
+from formation.node.features.dashboard.sessions import BrowserSession, Grant, Identity
 from formation.node.http.route import ApiRoute, RouteRequest, json_route, parse_body
 
 PERMIT_COUNT_MAX = 64
@@ -48,7 +48,7 @@ class LinksApi:
         identity = await self._identify(asked, request.uid)
         address = await (self._listeners.open(pairing) if pairing else self._dashboard.open())
         grant = Grant(name=name, address=address, identity=identity, may_act=asked.get("may_act", False))
-        ticket, lifetime_s = self._sessions.issue(Session(grant=grant, permits=permits, consoles=consoles))
+        ticket, lifetime_s = self._sessions.issue(BrowserSession(grant=grant, permits=permits, consoles=consoles))
         link = DashboardLink(address=address, url=f"{address}/#sign-in={ticket}", expires_in_s=lifetime_s)
         if grant.may_act:
             link["may_act"] = True

@@ -30,7 +30,7 @@ from formation.core.intent import LIFETIME_MS
 from formation.core.model.guest_exec import Frame, Kind
 from formation.node.features.dashboard.bookmarks import RESUME_PATH, joined_secret, split_secret
 from formation.node.features.dashboard.responses import send_file, send_guarded, send_json
-from formation.node.features.dashboard.sessions import Identity, Session, Sessions, SignedOutError
+from formation.node.features.dashboard.sessions import BrowserSession, Identity, Sessions, SignedOutError
 from formation.node.features.dashboard.tasks import Tasks
 from formation.node.features.dashboard.workers import Worker, Workers
 from formation.node.http.caller import Application, Caller, Receive, Scope, Send, with_caller
@@ -135,7 +135,7 @@ class Dashboard:
             problem = problem_json(exc, status=401 if isinstance(exc, SignedOutError) else None)
             await send_json(send, problem, status=problem["status"], media_type=MEDIA_TYPE)
 
-    async def _serve(self, session: Session, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _serve(self, session: BrowserSession, scope: Scope, receive: Receive, send: Send) -> None:
         method, path = str(scope["method"]), str(scope["path"])
         if (method, path) == ("POST", "/sign-out"):
             with trio.CancelScope(shield=True):
@@ -160,7 +160,7 @@ class Dashboard:
         else:
             await self._pass_on(session, scope, receive, send)
 
-    async def _pass_on(self, session: Session, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _pass_on(self, session: BrowserSession, scope: Scope, receive: Receive, send: Send) -> None:
         path = str(scope["path"])
         permit = await self._permit_for(session, str(scope["method"]), path)
         assert self._api is not None
@@ -177,7 +177,7 @@ class Dashboard:
             receive = _SampleRequests(receive)
         await self._api(inner, receive, partial(send_guarded, send))
 
-    async def _permit_for(self, session: Session, method: str, path: str) -> str:
+    async def _permit_for(self, session: BrowserSession, method: str, path: str) -> str:
         """Return the permit to add to a request, or "" if there is none.
 
         Raises:
@@ -198,7 +198,7 @@ class Dashboard:
             await self._renew_permit(session, vm_id)
         return session.permits.get(vm_id, ("", 0))[0]
 
-    async def _renew_permit(self, session: Session, vm_id: str) -> None:
+    async def _renew_permit(self, session: BrowserSession, vm_id: str) -> None:
         """A session lasts much longer than a permit. Only a VM on another node needs one."""
         identity, vm = session.grant.identity, self._local.state.view.vm(vm_id)
         async with self._signing:
@@ -232,14 +232,14 @@ class _SampleRequests:
         return {"type": "http.request", "body": Frame(Kind.DATA, b"\n").encode(), "more_body": True}
 
 
-def _actor(session: Session) -> Identity:
+def _actor(session: BrowserSession) -> Identity:
     if not session.grant.may_act or session.grant.identity is None:
         command = "formation dashboard pair" if session.grant.is_paired else "formation dashboard"
         raise DeniedError("this session is read-only", hint=f"sign in again with {command} --allow-actions")
     return session.grant.identity
 
 
-async def _welcome(send: Send, secret: str, session: Session) -> None:
+async def _welcome(send: Send, secret: str, session: BrowserSession) -> None:
     shown = session.shown()
     welcome = {"session": secret, "consoles": list(session.consoles), "account": shown["account"], "may_act": shown["may_act"]}
     if session.grant.is_paired:

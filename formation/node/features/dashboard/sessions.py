@@ -82,7 +82,7 @@ class _Stored(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(slots=True, kw_only=True)
-class Session:
+class BrowserSession:
     """A ticket or a session."""
 
     digest: str = ""
@@ -121,8 +121,8 @@ class Sessions:
 
     def __init__(self, data_dir: Path, now_ms: Callable[[], int], key_of: Callable[[str], bytes]) -> None:
         self._path, self._now_ms, self._key_of = data_dir / FILE_NAME, now_ms, key_of
-        self._tickets: dict[str, Session] = {}
-        self._sessions: dict[str, Session] = {}
+        self._tickets: dict[str, BrowserSession] = {}
+        self._sessions: dict[str, BrowserSession] = {}
         self._saved: list[_Stored] = []
         self._lock = trio.Lock()
         self.unreadable: UnreadableFileError | None = None
@@ -131,10 +131,12 @@ class Sessions:
         except UnreadableFileError as exc:
             self.unreadable = exc
         for each in self._saved:
-            self._sessions[each.digest] = session = Session(digest=each.digest, grant=each.grant, created_ms=each.created_ms)
+            self._sessions[each.digest] = session = BrowserSession(
+                digest=each.digest, grant=each.grant, created_ms=each.created_ms
+            )
             _note_use(session, each.used_ms)
 
-    def all(self) -> list[Session]:
+    def all(self) -> list[BrowserSession]:
         """Return the valid sessions, oldest first."""
         return list(filter(self._is_valid, self._sessions.values()))
 
@@ -147,7 +149,7 @@ class Sessions:
         """Return the ports that those grants need."""
         return {urlsplit(grant.address).port or 0 for grant in self.paired()}
 
-    def issue(self, ticket: Session) -> tuple[str, float]:
+    def issue(self, ticket: BrowserSession) -> tuple[str, float]:
         """Store a ticket, and return its secret and its lifetime. Raises UsageError or HostError."""
         if ticket.grant.is_paired and self.unreadable is not None:
             raise HostError(self.unreadable.message, hint=self.unreadable.hint)
@@ -156,7 +158,7 @@ class Sessions:
         lifetime_s = PAIRING_LIFETIME_S if ticket.grant.is_paired else TICKET_LIFETIME_S
         return self._add(self._tickets, ticket, lifetime_s), lifetime_s
 
-    async def sign_in(self, ticket: str, *, is_tls: bool) -> tuple[str, Session]:
+    async def sign_in(self, ticket: str, *, is_tls: bool) -> tuple[str, BrowserSession]:
         """Exchange a ticket for a session and its secret. Raises SignedOutError."""
         session = self._find(self._tickets, ticket, is_tls=is_tls)
         del self._tickets[session.digest]
@@ -168,7 +170,7 @@ class Sessions:
         return secret, session
 
     @contextmanager
-    def serving(self, secret: str, *, is_tls: bool) -> Iterator[Session]:
+    def serving(self, secret: str, *, is_tls: bool) -> Iterator[BrowserSession]:
         """Yield the session of a request, which is cancelled when the session ends. Raises SignedOutError."""
         session = self._find(self._sessions, secret, is_tls=is_tls)
         _note_use(session, self._now_ms())
@@ -176,7 +178,7 @@ class Sessions:
             session.requests.add(scope)
             yield session
 
-    async def revoke(self, sessions: Collection[Session], *, with_tickets: bool = False) -> None:
+    async def revoke(self, sessions: Collection[BrowserSession], *, with_tickets: bool = False) -> None:
         """End sessions at once. Raises HostError if a restart of the node would bring one back."""
         for session in sessions:
             self._end(self._sessions, session)
@@ -200,7 +202,7 @@ class Sessions:
                 )
             self._saved = stored
 
-    def _add(self, table: dict[str, Session], new: Session, lifetime_s: float) -> str:
+    def _add(self, table: dict[str, BrowserSession], new: BrowserSession, lifetime_s: float) -> str:
         for session in [each for each in table.values() if not self._is_valid(each)]:
             self._end(table, session)
         on_loopback = [each for each in table.values() if not each.grant.is_paired]
@@ -212,17 +214,17 @@ class Sessions:
         table[new.digest] = new
         return secret
 
-    def _end(self, table: dict[str, Session], session: Session) -> None:
+    def _end(self, table: dict[str, BrowserSession], session: BrowserSession) -> None:
         table.pop(session.digest, None)
         _cancel_requests(session)
 
-    def _find(self, table: dict[str, Session], secret: str, *, is_tls: bool) -> Session:
+    def _find(self, table: dict[str, BrowserSession], secret: str, *, is_tls: bool) -> BrowserSession:
         found = table.get(_digest(secret))
         if found is None or not self._is_valid(found) or found.grant.is_paired != is_tls:
             raise SignedOutError
         return found
 
-    def _is_valid(self, session: Session) -> bool:
+    def _is_valid(self, session: BrowserSession) -> bool:
         identity = session.grant.identity
         return self._now_ms() < session.expires_ms and (
             identity is None or identity.public_key == self._key_of(identity.account)
@@ -233,16 +235,16 @@ def _digest(secret: str) -> str:
     return hashlib.sha256(secret.encode()).hexdigest()
 
 
-def _note_use(session: Session, now_ms: int) -> None:
+def _note_use(session: BrowserSession, now_ms: int) -> None:
     session.used_ms = now_ms
     if session.grant.is_paired:
         session.expires_ms = now_ms + int(PAIRED_IDLE_S_MAX * 1000)
 
 
-def _cancel_requests(session: Session) -> None:
+def _cancel_requests(session: BrowserSession) -> None:
     for scope in session.requests:
         scope.cancel()
 
 
-def _stored(session: Session) -> _Stored:
+def _stored(session: BrowserSession) -> _Stored:
     return _Stored(digest=session.digest, grant=session.grant, created_ms=session.created_ms, used_ms=session.used_ms)

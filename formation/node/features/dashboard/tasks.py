@@ -12,7 +12,7 @@ import trio
 
 from formation.api.dashboard import Action, Failure, Question, Result, Step
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UnavailableError, UsageError
-from formation.node.features.dashboard.sessions import Identity, Session
+from formation.node.features.dashboard.sessions import BrowserSession, Identity
 from formation.node.features.dashboard.workers import Worker, Workers
 from formation.supervision import TaskStatus, contained
 
@@ -79,7 +79,7 @@ class Tasks:
         """Return the kept tasks, oldest first."""
         return [task for task in self._tasks if task.identity == identity]
 
-    def start(self, session: Session, identity: Identity, action: Action) -> Task:
+    def start(self, session: BrowserSession, identity: Identity, action: Action) -> Task:
         """Start an action. It replaces the results for the same app, and declines its unanswered questions."""
         kind, app = action["kind"], action["app"]
         if not APP_NAME.fullmatch(app):

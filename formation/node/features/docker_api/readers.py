@@ -64,9 +64,9 @@ class Readers:
             await trio.sleep(PASS_PAUSE_S)
 
     def _start(self, reader: VmRecord, nursery: trio.Nursery) -> None:
-        from formation.node.features.docker_api.session import Session
+        from formation.node.features.docker_api.session import ReaderSession
 
-        session, scope = Session(self._sources, reader), trio.CancelScope()
+        session, scope = ReaderSession(self._sources, reader), trio.CancelScope()
 
         async def run() -> None:
             with scope:

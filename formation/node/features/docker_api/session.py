@@ -35,7 +35,7 @@ COSTLY_REQUEST_PAUSE_S = 0.1
 _COSTLY_PATHS = ("/containers/json", "/networks", "/events", "/logs")
 
 
-class Session:
+class ReaderSession:
     """A change of the permission closes all connections, so that streams end, and clients read everything again."""
 
     def __init__(self, sources: Sources, reader: VmRecord) -> None:

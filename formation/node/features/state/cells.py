@@ -42,8 +42,8 @@ from formation.state.cell_reader import (
     LINKS_PER_OP_MAX,
     CellReader,
     FoundCell,
+    RemoteCluster,
     RemoteItem,
-    Target,
     target_of_cell,
     target_of_manifest,
 )
@@ -172,7 +172,7 @@ class CellApi:
             "record_proof": None if record is None or record.proven is None else self._proof(record.proven),
         }
 
-    async def _target(self, body: Mapping[str, Any], age_ms_max: int | None) -> tuple[Target, FoundCell | None]:
+    async def _target(self, body: Mapping[str, Any], age_ms_max: int | None) -> tuple[RemoteCluster, FoundCell | None]:
         root = _manifest(body, "root_base64") if body.get("root_base64") else None
         if root is not None:
             addresses = {seat.public_key: seat.addresses for seat in _servers(body, "root_servers")}
@@ -216,7 +216,7 @@ class CellApi:
         known = state.root_link.root if name == ROOT else state.network_cells.get(name)
         trusted = known.committee if known is not None and known.network_id == manifest.network_id else target.trusted
         found = await self._cells.newest_links(
-            Target(
+            RemoteCluster(
                 name=manifest.name,
                 network_id=manifest.network_id,
                 trusted=trusted,

@@ -23,7 +23,7 @@ from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.pack.guest import SYNC_PROGRAM
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.disks.mirrors.connection import GuestLostError
-from formation.vmm.disks.mirrors.session import Mirrored, Session
+from formation.vmm.disks.mirrors.session import Mirrored, MirrorSession
 from formation.vmm.guest.freeze import Freezer
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError
 from formation.vmm.hypervisor.interface import BootedVm
@@ -131,11 +131,11 @@ class Captures:
         return _warning(await self._flushed(self._guest(vm_id)))
 
     @asynccontextmanager
-    async def _mirror(self, vm_id: str, guest: BootedVm | None) -> AsyncIterator[Session]:
+    async def _mirror(self, vm_id: str, guest: BootedVm | None) -> AsyncIterator[MirrorSession]:
         """Provide the update of a VM's mirror, which does nothing unless the guest runs and has one."""
         record = self._context.state.view.vm(vm_id)
         if record is None or not _is_running(guest):
-            yield Session()
+            yield MirrorSession()
             return
         assert guest is not None
         try:

@@ -26,7 +26,7 @@ from formation.vmm.disks.mirrors.connection import GuestLostError, MirrorLink, O
 from formation.vmm.disks.mirrors.folders import Folder, mirrored_folders, paths_in_share
 from formation.vmm.disks.mirrors.messages import WHOLE, Job, Kind, Status
 from formation.vmm.disks.mirrors.notes import MirrorNotes
-from formation.vmm.disks.mirrors.session import Finding, Session
+from formation.vmm.disks.mirrors.session import Finding, MirrorSession
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.hypervisor.interface import BootedVm
 
@@ -111,11 +111,11 @@ class Mirrors:
         return not (self.notes.has(volume, "settled") or self.notes.has(volume, "restored"))
 
     @asynccontextmanager
-    async def updating(self, record: VmRecord, guest: BootedVm) -> AsyncIterator[Session]:
+    async def updating(self, record: VmRecord, guest: BootedVm) -> AsyncIterator[MirrorSession]:
         """Provide a session that has caught up with the folders. The block finishes it. Raises `GuestLostError`."""
         volume = self.volume_of(record)
         if volume is None or record.spec.clone_of or not volume.taken_ms:
-            yield Session()
+            yield MirrorSession()
             return
         async with self._session(record, guest, volume) as (session, stack):
             try:
@@ -232,7 +232,9 @@ class Mirrors:
                 # Only the seal keeps these copies from reaching the library.
                 await guest_programs.copy_over(agent, share, directory, status.paths)
 
-    async def _open_for_update(self, record: VmRecord, volume: VolumeRecord, session: Session, stack: AsyncExitStack) -> None:
+    async def _open_for_update(
+        self, record: VmRecord, volume: VolumeRecord, session: MirrorSession, stack: AsyncExitStack
+    ) -> None:
         assert session.link is not None
         assert session.agent is not None
         statuses, folders = await session.link.read_statuses(), self._folders(record)
@@ -293,11 +295,11 @@ class Mirrors:
     @asynccontextmanager
     async def _session(
         self, record: VmRecord, guest: BootedVm, volume: VolumeRecord
-    ) -> AsyncIterator[tuple[Session, AsyncExitStack]]:
+    ) -> AsyncIterator[tuple[MirrorSession, AsyncExitStack]]:
         """Provide the only session of a mirror, and the stack that ends its workers."""
         link = MirrorLink(guest.agent, volume.name, may_write=True)
         async with self._locks.setdefault(record.vm_id, trio.Lock()), aclosing(link), AsyncExitStack() as stack:
-            yield Session(agent=guest.agent, link=link), stack
+            yield MirrorSession(agent=guest.agent, link=link), stack
 
     async def _forget_others(self) -> None:
         view = self.state.view

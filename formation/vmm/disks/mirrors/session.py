@@ -56,7 +56,7 @@ class Finding:
 
 
 @dataclass(slots=True)
-class Session:
+class MirrorSession:
     """A folder that fails gets a finding, and costs the others nothing. Methods raise only `GuestLostError`."""
 
     agent: GuestAgent | None = None

@@ -7,7 +7,7 @@ import pytest
 
 from formation.core.errors import UnavailableError
 from formation.core.spec import PortMap
-from formation.net.ingress.target import Target
+from formation.net.ingress.target import GuestAddress
 from formation.net.lease import NicLease
 from formation.net.routed.last_hop import LastHop
 
@@ -23,9 +23,9 @@ def without_mesh(**fields):
 
 def test_without_the_mesh_a_container_gets_only_private_visitors():
     container, outside = without_mesh(app_vm_id="vm-b"), IPv4Address("203.0.113.7")
-    assert container.target("vm-a", "tcp", 80, IPv4Address("192.168.1.50")) == Target(LISTENER)
+    assert container.target("vm-a", "tcp", 80, IPv4Address("192.168.1.50")) == GuestAddress(LISTENER)
     with pytest.raises(UnavailableError, match="private address"):
         container.target("vm-a", "tcp", 80, outside)
     with pytest.raises(UnavailableError, match="private address"):
         container.target_of_held(LISTENER, str(outside))
-    assert without_mesh().target("vm-a", "tcp", 80, outside) == Target(LISTENER)
+    assert without_mesh().target("vm-a", "tcp", 80, outside) == GuestAddress(LISTENER)

@@ -33,7 +33,7 @@ from formation.p2p.libp2p.patches import (
     check_version,
 )
 from formation.p2p.libp2p.setup import parse_id
-from formation.p2p.libp2p.yamux import FLAG_SYN, HEADER, TYPE_DATA, TYPE_PING, Session
+from formation.p2p.libp2p.yamux import FLAG_SYN, HEADER, TYPE_DATA, TYPE_PING, YamuxSession
 from formation.p2p.transport import ByteStream, Verdict
 
 pytestmark = pytest.mark.net
@@ -315,7 +315,7 @@ async def test_a_peer_that_sends_data_is_not_pinged(autojump_clock: trio.abc.Clo
     """Once it falls silent, it is pinged again, and dropped after as many rounds as any other."""
     sent: list[bytes] = []
     ended = trio.Event()
-    session = Session(is_initiator=True, send=sent.append, on_accept=lambda channel: None)
+    session = YamuxSession(is_initiator=True, send=sent.append, on_accept=lambda channel: None)
     muxer: Any = SimpleNamespace(session=session, peer_id="peer", _end=ended.set, _frames_beside=int)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(libp2p_muxer.Muxer._keep_alive, muxer)
@@ -336,7 +336,7 @@ async def test_a_spare_connection_is_pinged_rarely(autojump_clock: trio.abc.Cloc
     ended = trio.Event()
     spare, main = (object.__new__(libp2p_muxer.Muxer) for _ in range(2))
     for each in (spare, main):
-        each.session = Session(is_initiator=True, send=pings.append, on_accept=lambda channel: None)
+        each.session = YamuxSession(is_initiator=True, send=pings.append, on_accept=lambda channel: None)
         each.peer_id, each._end = "peer", ended.set
     main.session.frame_count = 1
     monkeypatch.setattr(libp2p_muxer, "_living", {spare, main})

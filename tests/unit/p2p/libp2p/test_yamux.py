@@ -26,7 +26,7 @@ from formation.p2p.libp2p.yamux import (
     WINDOW_SIZE_MAX_BYTES,
     WINDOW_USUAL_BYTES,
     Channel,
-    Session,
+    YamuxSession,
 )
 
 
@@ -36,7 +36,7 @@ class End:
     def __init__(self, *, is_initiator: bool) -> None:
         self.sent = bytearray()
         self.accepted: list[Channel] = []
-        self.session = Session(is_initiator=is_initiator, send=self.sent.extend, on_accept=self.accepted.append)
+        self.session = YamuxSession(is_initiator=is_initiator, send=self.sent.extend, on_accept=self.accepted.append)
 
     def take_sent(self) -> bytes:
         data = bytes(self.sent)

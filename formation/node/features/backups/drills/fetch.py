@@ -30,7 +30,7 @@ from formation.node.features.backups.drills.reader import Read, TreeReader, with
 from formation.node.features.backups.targets.connection import Connection
 from formation.node.features.backups.targets.jobs import pieces, target_job
 from formation.node.features.backups.targets.service import BackupTargets
-from formation.node.features.backups.targets.settings import AppResult, Target
+from formation.node.features.backups.targets.settings import AppResult, StoredTarget
 from formation.node.features.backups.targets.transfers import OpenTransfer, Transfer
 from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job_route, parse_body
 from formation.node.queries.local import LocalNode
@@ -110,7 +110,7 @@ class _Fetch:
         )
         return NotFetched(drill=drill, details=error.details)
 
-    async def _fetch(self, target: Target, connection: Connection) -> Fetched:
+    async def _fetch(self, target: StoredTarget, connection: Connection) -> Fetched:
         name, backup = await self._read_newest(target, connection)
         # Another target's copy would hide the damage that a drill is to find.
         transfer = Transfer(
@@ -148,7 +148,7 @@ class _Fetch:
             ),
         )
 
-    async def _read_newest(self, target: Target, connection: Connection) -> tuple[BackupName, AppBackup]:
+    async def _read_newest(self, target: StoredTarget, connection: Connection) -> tuple[BackupName, AppBackup]:
         app, storage = self.request.app, connection.storage
         names = [
             each for each in await connection.run(list_backups, storage) if (each.app, each.writer) == (app, target.key.writer)
@@ -201,7 +201,7 @@ class _Fetch:
                 return NodeId(node_id)
         raise _DrillError("not run", f"no node has volume {name} and its keys", hint="formation volume list")
 
-    async def _verify_images(self, target: Target, backup: AppBackup, read: Read) -> None:
+    async def _verify_images(self, target: StoredTarget, backup: AppBackup, read: Read) -> None:
         """The clone uses the cluster's images, but a new machine would need these."""
 
         def verify(reader: TreeReader) -> None:

@@ -8,13 +8,13 @@ from formation.backup.target.record import AppBackup, SavedFolder, folder_passwo
 from formation.node.features.backups.folders.peers import is_included, run_task
 from formation.node.features.backups.folders.serving import FileService
 from formation.node.features.backups.targets.connection import Connection
-from formation.node.features.backups.targets.settings import Target
+from formation.node.features.backups.targets.settings import StoredTarget
 from formation.node.queries.local import LocalNode
 from formation.vmm.devices.folders.offers import FolderOffers
 
 
 async def find_damaged_library(
-    local: LocalNode, offers: FolderOffers | None, connection: Connection, target: Target, backup: AppBackup, owner: str
+    local: LocalNode, offers: FolderOffers | None, connection: Connection, target: StoredTarget, backup: AppBackup, owner: str
 ) -> tuple[SavedFolder, str] | None:
     """Return the first folder whose sample is wrong, and the file. Raises `FormationError` if one cannot be compared."""
     for folder in backup.folders:

@@ -12,7 +12,7 @@ from formation.core.app import AppRecord
 from formation.core.errors import NotFoundError
 from formation.core.units import format_duration
 from formation.node.features.backups.targets.service import BackupTargets
-from formation.node.features.backups.targets.settings import Target
+from formation.node.features.backups.targets.settings import StoredTarget
 from formation.node.owner.problem import Problem
 from formation.node.queries.drills import drill_workflows
 from formation.node.queries.local import LocalNode
@@ -37,7 +37,7 @@ def drill_problems(local: LocalNode, targets: BackupTargets) -> Iterator[Problem
 
 
 def _problems_of(
-    target: Target, request: DrillRequest, app: AppRecord, drills: AppDrills | None, now_ms: int
+    target: StoredTarget, request: DrillRequest, app: AppRecord, drills: AppDrills | None, now_ms: int
 ) -> Iterator[Problem]:
     what, subject = f"the restore drill of {app.name} from {target.name}", f"{target.id}/{app.name}"
     problem, ran = partial(Problem, kind="drill", account=target.account, app=app.name), drills.ran if drills else None

@@ -31,7 +31,7 @@ from formation.node.features.backups.access import check_permit
 from formation.node.features.backups.targets.jobs import permitted_account, target_job
 from formation.node.features.backups.targets.remote import AwayError
 from formation.node.features.backups.targets.service import BackupTargets
-from formation.node.features.backups.targets.settings import AppResult, Target
+from formation.node.features.backups.targets.settings import AppResult, StoredTarget
 from formation.node.features.backups.targets.upkeep.findings import target_notes
 from formation.node.http.route import ApiRoute, Job, RouteRequest, check_admin, job_route, json_route, parse_body
 from formation.node.queries.local import LocalNode
@@ -88,7 +88,7 @@ class TargetApi:
         drills = shown_drills(workflow, view.apps(), self._local.now_ms())
         return {**row, "drill_every_s": read_drills(workflow)[0].every_s, "drills": drills}
 
-    def _with_details(self, row: ShownTarget, target: Target) -> ShownTarget:
+    def _with_details(self, row: ShownTarget, target: StoredTarget) -> ShownTarget:
         now_ms, apps = self._local.now_ms(), [app.name for app in self._targets.apps_of(target.account)]
         results = msgspec.to_builtins({app: target.apps.get(app, AppResult()) for app in apps})
         return {

@@ -15,7 +15,7 @@ from formation.node.features.backups.capture.coordinator import with_retries
 from formation.node.features.backups.folders.saving import save_folders
 from formation.node.features.backups.points.export import bundle_image
 from formation.node.features.backups.targets.connection import Connection
-from formation.node.features.backups.targets.settings import Target
+from formation.node.features.backups.targets.settings import StoredTarget
 from formation.node.features.backups.targets.sources import Sources
 from formation.node.features.backups.targets.volumes import Volumes
 from formation.node.queries.local import LocalNode
@@ -36,7 +36,7 @@ class Contents:
     host_folders: FolderOffers | None
     pack: PackService
     sources: Sources
-    target: Target
+    target: StoredTarget
     app: AppRecord
     is_requested: bool
     report: Callable[..., None]

@@ -16,7 +16,7 @@ from formation.api.backups import BackupProgress
 from formation.backup.target.watch import SilentTargetError
 from formation.core.errors import ConflictError, FormationError, NotFoundError
 from formation.node.features.backups.targets.connection import Connection
-from formation.node.features.backups.targets.settings import AppResult, Health, Target
+from formation.node.features.backups.targets.settings import AppResult, Health, StoredTarget
 
 # Jobs that follow each other share their logins, of which `ufw limit` counts those within 30 s.
 IDLE_S_MAX = 30.0
@@ -26,7 +26,7 @@ IDLE_S_MAX = 30.0
 class Entry:
     """Only the job whose turn it is may change `target` or use the connection."""
 
-    target: Target
+    target: StoredTarget
     folder: Path
     """The directory of all targets."""
     status: BackupProgress = field(default_factory=BackupProgress)

@@ -31,7 +31,7 @@ from formation.node.features.backups.capture.coordinator import members_of
 from formation.node.features.backups.targets.connection import Connection
 from formation.node.features.backups.targets.entry import Entry
 from formation.node.features.backups.targets.remote import AwayError, Sent, request_backup, serve_backups
-from formation.node.features.backups.targets.settings import Target, is_due, target_id
+from formation.node.features.backups.targets.settings import StoredTarget, is_due, target_id
 from formation.node.features.backups.targets.sources import Sources
 from formation.node.features.backups.targets.transfers import Transfers
 from formation.node.features.backups.targets.upkeep.findings import ADD_AGAIN, backup_problems, target_notes, target_problems
@@ -82,7 +82,7 @@ class BackupTargets:
         )
         for path in sorted(self._folder.glob("*.json")):
             try:
-                if (target := read_file(path, Target, fix=ADD_AGAIN)) is not None:
+                if (target := read_file(path, StoredTarget, fix=ADD_AGAIN)) is not None:
                     self._entries[target.id] = Entry(target, self._folder)
             except FormationError as exc:
                 text = f"a backup target gets no backups: {exc.message}"
@@ -111,7 +111,7 @@ class BackupTargets:
         own = [(self._local.node_id, each.target.name) for each in self._entries.values() if each.target.account == account]
         return sorted({*own, *target_nodes(self._local, account)})
 
-    def get(self, account: str, name: str) -> Target:
+    def get(self, account: str, name: str) -> StoredTarget:
         """Return a target of this node, or raise `NotFoundError`."""
         return self._entry(account, name).target
 
@@ -136,7 +136,7 @@ class BackupTargets:
         settings = {key: value for key, value in asdict(request).items() if key != "creates" and value is not None}
         async with self._changing:
             old = self._check_addition(account, name, location, marker=marker)
-            entry = old or Entry(Target(**settings, account=account, name=name, marker=marker), self._folder)
+            entry = old or Entry(StoredTarget(**settings, account=account, name=name, marker=marker), self._folder)
             async with entry.seized():
                 target = replace(entry.target, **settings, may_delete=may_delete, seen_ms=self._local.now_ms(), is_absent=False)
                 if (marker, request.key) != (target.disk, entry.target.key):
@@ -279,7 +279,7 @@ class BackupTargets:
                 with suppress(HostError):
                     await self._save(entry.target)
 
-    async def _save(self, target: Target) -> None:
+    async def _save(self, target: StoredTarget) -> None:
         def write() -> None:
             with storage_errors("write to", self._folder):
                 if not self._folder.exists():
@@ -289,7 +289,7 @@ class BackupTargets:
 
         await trio.to_thread.run_sync(write)
 
-    def _targets_of(self, account: str) -> list[Target]:
+    def _targets_of(self, account: str) -> list[StoredTarget]:
         return [entry.target for entry in self._entries.values() if entry.target.account == account]
 
     def _entry(self, account: str, name: str) -> Entry:

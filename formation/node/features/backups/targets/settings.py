@@ -56,7 +56,7 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     """Why the last verification, repair or pruning failed."""
 
 
-class Target(TargetSettings, frozen=True, kw_only=True):
+class StoredTarget(TargetSettings, frozen=True, kw_only=True):
     """A target as this node stores it."""
 
     account: str
@@ -115,7 +115,7 @@ class Target(TargetSettings, frozen=True, kw_only=True):
 
 
 def target_id(account: str, name: str) -> str:
-    """Return `Target.id`."""
+    """Return `StoredTarget.id`."""
     return f"{name}-{hashlib.sha256(account.encode()).hexdigest()[:16]}"
 
 
@@ -129,7 +129,7 @@ def removed_release_ms(app: AppRecord) -> int:
     return app.releases[-1].created_ms if app.releases[-1].outcome is Outcome.REMOVED else 0
 
 
-def is_due(target: Target, app: AppRecord, keys: tuple[bytes, ...], now_ms: int) -> bool:
+def is_due(target: StoredTarget, app: AppRecord, keys: tuple[bytes, ...], now_ms: int) -> bool:
     """Whether to back up an app now. A new key of its owner, or a clock that was set back, makes it due, too."""
     result, newest, every_s = target.apps.get(app.name, AppResult()), app.releases[-1], target.schedule.every_s
     if result.keys not in ((), keys):
@@ -139,7 +139,7 @@ def is_due(target: Target, app: AppRecord, keys: tuple[bytes, ...], now_ms: int)
     return abs(now_ms - result.tried_ms) >= 1000 * (min(every_s, result.retry_s) if result.error else every_s)
 
 
-def problem_of(target: Target, app: AppRecord, now_ms: int, *, may_be_away: bool = True) -> Problem | None:
+def problem_of(target: StoredTarget, app: AppRecord, now_ms: int, *, may_be_away: bool = True) -> Problem | None:
     """Return why an app lacks a recent backup at a target, if it does."""
     result, what = target.apps.get(app.name, AppResult()), f"the backup of {app.name} to {target.name}"
     age_s, late_s = max(0, now_ms - result.done_ms) // 1000, 2 * target.schedule.every_s

@@ -20,7 +20,7 @@ from formation.core.event import InvitationRedeemed, InvitationRevoked, NodeAdmi
 from formation.core.event.invitation import issue_statement, redeem_statement
 from formation.core.manifest import parse_manifest
 from formation.node.features.cluster import invitation_api, join_server, join_wire
-from formation.node.features.cluster.dial_out import Target, targets
+from formation.node.features.cluster.dial_out import InvitedPeer, targets
 from formation.node.features.cluster.invitation_api import InvitationRequest
 from formation.node.features.cluster.join_wire import JoinRequest, JoinResponse
 from formation.node.features.cluster.owner_keys import DIRECTORY_NAME, SWEEP_INTERVAL_S, OwnerKeyDeposit, OwnerKeys
@@ -85,7 +85,7 @@ async def test_a_member_that_never_started_blocks_nothing_and_is_dismissed_by_na
 
 async def test_members_dial_an_invited_server_until_it_is_dismissed(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     address = "/ip4/192.0.2.1/tcp/4700"
-    joining, member = Target(INVITATION.node_id, address, False), Target(NEW.node_id, address, True)
+    joining, member = InvitedPeer(INVITATION.node_id, address, False), InvitedPeer(NEW.node_id, address, True)
     async with running(tmp_path, observers=1) as nodes:
         voter, follower = nodes[0], nodes[1]
         await voter.state.append_event(advertised(voter, version="0.2.0"), voter.key.node_id, level=Level.FINAL)

@@ -16,7 +16,7 @@ from formation.core.errors import HostError
 from formation.core.intent import LIFETIME_MS
 from formation.node.features.dashboard.responses import web_files
 from formation.node.features.dashboard.server import PORT, USE_INTERVAL_S, Dashboard
-from formation.node.features.dashboard.sessions import SESSION_LIFETIME_S, TICKET_LIFETIME_S, Grant, Identity, Session
+from formation.node.features.dashboard.sessions import SESSION_LIFETIME_S, TICKET_LIFETIME_S, BrowserSession, Grant, Identity
 from formation.node.features.guest.attach import EXEC_VERB, USAGE_COMMAND
 from formation.testing.guest_agent import FakeProgram
 from tests.unit.node.asgi import Client, from_elsewhere
@@ -159,7 +159,7 @@ async def test_a_paired_device_reads_only_its_accounts_guests(tmp_path: Path, au
         vm_id, _ = await nodes.boot()
         dashboard = nodes[0].dashboard
         identity = Identity(uid=0, place=PLACE | {"account": key.account_id}, public_key=key.public_key)
-        ticket, _ = dashboard.sessions.issue(Session(grant=Grant(address="https://192.0.2.1:4791", identity=identity)))
+        ticket, _ = dashboard.sessions.issue(BrowserSession(grant=Grant(address="https://192.0.2.1:4791", identity=identity)))
         secret, _ = await dashboard.sessions.sign_in(ticket, is_tls=True)
         phone = Client(lambda scope, receive, send: dashboard({**scope, "scheme": "https"}, receive, send))
         for name in (vm_id, "web"):

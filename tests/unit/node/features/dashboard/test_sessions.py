@@ -5,7 +5,7 @@ import trio
 
 from formation.core.errors import HostError, UsageError
 from formation.node.features.dashboard import sessions as module
-from formation.node.features.dashboard.sessions import FILE_NAME, Grant, Identity, Session, Sessions, SignedOutError
+from formation.node.features.dashboard.sessions import FILE_NAME, BrowserSession, Grant, Identity, Sessions, SignedOutError
 
 DAY_MS = 24 * 3600 * 1000
 PLACE = {"account": "did:key:a", "key_file": "/keys/account.key", "passphrase_file": "", "home": ""}
@@ -24,7 +24,7 @@ class Machine:
         self.sessions = Sessions(self.folder, lambda: self.now_ms, lambda _: self.key)
 
     async def sign_in(self, grant):
-        ticket, _ = self.sessions.issue(Session(grant=grant))
+        ticket, _ = self.sessions.issue(BrowserSession(grant=grant))
         return (await self.sessions.sign_in(ticket, is_tls=grant.is_paired))[0]
 
     def admits(self, secret, *, is_tls=True):
@@ -49,7 +49,7 @@ async def test_a_secret_works_only_on_its_own_listener(tmp_path):
     phone, window = await machine.sign_in(PHONE), await machine.sign_in(WINDOW)
     assert (machine.admits(phone, is_tls=False), machine.admits(window, is_tls=True)) == (False, False)
     with pytest.raises(SignedOutError):
-        await machine.sessions.sign_in(machine.sessions.issue(Session(grant=WINDOW))[0], is_tls=True)
+        await machine.sessions.sign_in(machine.sessions.issue(BrowserSession(grant=WINDOW))[0], is_tls=True)
 
 
 async def test_use_keeps_a_device_paired_through_restarts(tmp_path):

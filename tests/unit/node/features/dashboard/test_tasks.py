@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from formation.core.errors import ConflictError, NotFoundError, UnavailableError, UsageError
 from formation.node.features.dashboard import tasks as module
 from formation.node.features.dashboard import workers
-from formation.node.features.dashboard.sessions import Session
+from formation.node.features.dashboard.sessions import BrowserSession
 from formation.node.features.dashboard.tasks import Tasks
 from tests.unit.node.features.dashboard.test_sessions import PHONE
 from tests.unit.node.nodes import eventually
@@ -34,7 +34,7 @@ async def running(script):
 
 
 def start(tasks, kind="restore", app="shop", identity=OWNER):
-    return tasks.start(Session(grant=PHONE), identity, {"kind": kind, "app": app})
+    return tasks.start(BrowserSession(grant=PHONE), identity, {"kind": kind, "app": app})
 
 
 async def test_only_the_same_user_and_key_see_and_answer_a_question():

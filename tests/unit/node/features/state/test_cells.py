@@ -29,7 +29,7 @@ from formation.core.event import (
 )
 from formation.core.event.state import Seat
 from formation.state.cell_proof import PROTOCOL, ProofRequest, ProofResponse, parse_proof_response
-from formation.state.cell_reader import REQUEST_BURST_COUNT, Target, target_of_manifest
+from formation.state.cell_reader import REQUEST_BURST_COUNT, RemoteCluster, target_of_manifest
 from formation.state.change_feed import Level
 from formation.testing.transport import LoopbackNetwork
 from tests.unit.node.asgi import Answer
@@ -253,7 +253,7 @@ async def test_a_proof_server_limits_requests_and_explains_rejections(tmp_path: 
         lost = replace(target, servers=(Seat("x", root.keys[0].public_key, (f"/memory/{root.keys[0].node_id}",)),))
         with pytest.raises(UnavailableError, match="this node belongs to cluster"):
             await paris[0].cells.read(lost, "spine", "")
-        later = Target(
+        later = RemoteCluster(
             name="b",
             network_id=target.network_id,
             trusted=type(target.trusted)(7, target.trusted.voters),

@@ -8,7 +8,7 @@ from dataclasses import replace
 from formation.backup.target.verification import DAY_MS, MONTH_MS, monthly_bytes
 from formation.core.app import AppRecord
 from formation.core.units import format_count, format_size
-from formation.node.features.backups.targets.settings import AppResult, Health, Target, problem_of
+from formation.node.features.backups.targets.settings import AppResult, Health, StoredTarget, problem_of
 from formation.node.owner.problem import DELAY_S, Problem
 
 ADD_AGAIN = "run formation backup target add again, with the same name"
@@ -16,7 +16,7 @@ ADD_AGAIN = "run formation backup target add again, with the same name"
 EVENT_MS = DAY_MS
 
 
-def backup_problems(targets: Sequence[Target], app: AppRecord, now_ms: int) -> Iterator[Problem]:
+def backup_problems(targets: Sequence[StoredTarget], app: AppRecord, now_ms: int) -> Iterator[Problem]:
     """Yield what is wrong with an app's latest backups. Of several disks that take turns, one must be getting them."""
     turns = [target for target in targets if target.away_s]
     is_covered = len(turns) < 2 or any(_is_attended(target, now_ms) for target in turns)
@@ -29,7 +29,7 @@ def backup_problems(targets: Sequence[Target], app: AppRecord, now_ms: int) -> I
             yield replace(_problem(target, f"{app.name}/warnings", text, hint), app=app.name)
 
 
-def stored_problems(target: Target, app: str, now_ms: int) -> Iterator[Problem]:
+def stored_problems(target: StoredTarget, app: str, now_ms: int) -> Iterator[Problem]:
     """Yield what is wrong with an app's stored backups, and what has happened to them lately."""
     health, name = target.health.get(app, Health()), target.name
     if health.damaged_ms:
@@ -49,7 +49,7 @@ def stored_problems(target: Target, app: str, now_ms: int) -> Iterator[Problem]:
         yield _problem(target, f"{app}/full", text, hint, is_event=True)
 
 
-def target_problems(target: Target, now_ms: int) -> Iterator[Problem]:
+def target_problems(target: StoredTarget, now_ms: int) -> Iterator[Problem]:
     """Yield the problems of all that a target stores. A limit that its owner has chosen is none."""
     for app in sorted(target.health):
         yield from stored_problems(target, app, now_ms)
@@ -60,7 +60,7 @@ def target_problems(target: Target, now_ms: int) -> Iterator[Problem]:
         yield _problem(target, "/limit", text, f"to raise or accept the limit, {ADD_AGAIN} and --verify-limit SIZE")
 
 
-def target_notes(target: Target, now_ms: int) -> list[str]:
+def target_notes(target: StoredTarget, now_ms: int) -> list[str]:
     """Return its problems, and the consequences of its settings."""
     notes = [f"{problem.text} ({problem.hint})" for problem in target_problems(target, now_ms)]
     if target.verify_limit_bytes is not None and (text := _limit_text(target)):
@@ -70,12 +70,12 @@ def target_notes(target: Target, now_ms: int) -> list[str]:
     return notes
 
 
-def _is_attended(target: Target, now_ms: int) -> bool:
+def _is_attended(target: StoredTarget, now_ms: int) -> bool:
     """Changing disks takes a moment, and the node notices the new one only at its next attempt."""
     return not target.is_absent or now_ms - target.seen_ms <= 2000 * target.schedule.every_s
 
 
-def _limit_text(target: Target) -> str:
+def _limit_text(target: StoredTarget) -> str:
     needed_bytes = monthly_bytes(target.size_bytes)
     if target.limit_bytes is None or needed_bytes <= target.limit_bytes:
         return ""
@@ -83,7 +83,7 @@ def _limit_text(target: Target) -> str:
     return f"not all data at {target.name} is verified each month: {sizes}"
 
 
-def _problem(target: Target, subject: str, text: str, hint: str, *, is_event: bool = False) -> Problem:
+def _problem(target: StoredTarget, subject: str, text: str, hint: str, *, is_event: bool = False) -> Problem:
     return Problem(
         kind="backup",
         subject=f"{target.id}/{subject}",

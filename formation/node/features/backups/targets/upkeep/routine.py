@@ -10,7 +10,7 @@ from formation.backup.target.storage import AbsentTargetError, DeletionDeniedErr
 from formation.backup.target.verification import CYCLE_MS, DAY_MS, up_to
 from formation.backup.target.watch import SilentTargetError
 from formation.core.errors import FormationError
-from formation.node.features.backups.targets.settings import Health, Target
+from formation.node.features.backups.targets.settings import Health, StoredTarget
 from formation.node.features.backups.targets.upkeep.inspection import (
     SLICE_SIZE_BYTES,
     assess,
@@ -27,7 +27,7 @@ from formation.node.features.backups.targets.upkeep.visit import Visit
 REPAIR_RETRY_MS = DAY_MS
 
 
-def is_sweep_due(target: Target, now_ms: int) -> bool:
+def is_sweep_due(target: StoredTarget, now_ms: int) -> bool:
     """Whether to look for backups that need verification."""
     return abs(now_ms - target.swept_ms) >= _interval_ms(target)
 
@@ -126,12 +126,12 @@ async def _noting_failure(visit: Visit, app: str, participle: str) -> AsyncItera
         await visit.begin()
 
 
-def _is_behind(target: Target, health: Health, now_ms: int) -> bool:
+def _is_behind(target: StoredTarget, health: Health, now_ms: int) -> bool:
     folders_due_bytes = target.folders_size_bytes * (now_ms - target.folders_verified_ms) // CYCLE_MS
     has_backlog = health.has_backlog or (folders_due_bytes > SLICE_SIZE_BYTES and target.allowance_bytes(now_ms) > 0)
     return (has_backlog and not health.error) or abs(now_ms - health.inspected_ms) >= _interval_ms(target)
 
 
-def _interval_ms(target: Target) -> int:
+def _interval_ms(target: StoredTarget) -> int:
     """An app that gets its backups is never this late."""
     return min(2000 * target.schedule.every_s, DAY_MS)

@@ -18,7 +18,7 @@ from formation.backup.target.storage import AbsentTargetError, Storage, read_mar
 from formation.core.errors import UnavailableError
 from formation.node.features.backups.targets.connection import Connection, index_path
 from formation.node.features.backups.targets.entry import Entry
-from formation.node.features.backups.targets.settings import Target
+from formation.node.features.backups.targets.settings import StoredTarget
 from formation.node.features.backups.targets.transfers import Transfers
 from formation.node.queries.local import LocalNode
 from formation.vmm.copies.service import Copies
@@ -50,7 +50,7 @@ class Visit:
     damaged_snapshots: frozenset[str] = frozenset()
 
     @property
-    def target(self) -> Target:
+    def target(self) -> StoredTarget:
         """The target's present state."""
         return self.entry.target
 
