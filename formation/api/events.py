@@ -1,4 +1,4 @@
-"""The data of the event stream's messages. docs/reference/streams.md describes the stream."""
+"""The data of the event stream's messages. docs/reference/api.md describes the stream."""
 
 from typing import Any, TypedDict
 

@@ -144,7 +144,7 @@ class Trouble(TypedDict):
     text: str
     hint: str
     kind: NotRequired[str]
-    """The kind of problem, as in docs/reference/notifications.md. Advice, which causes no notification, has none."""
+    """The kind of problem, as in docs/reference/operations.md. Advice, which causes no notification, has none."""
     app: NotRequired[str]
     """The app that it concerns, if any."""
     owner: NotRequired[str]

@@ -84,7 +84,7 @@ class Cloud(Account):
 
         Args:
           since: an event's `cursor`, or a time such as `10m`; empty means from now.
-          filters: `topic`, `object`, `level` and the others in docs/reference/streams.md.
+          filters: `topic`, `object`, `level` and the others in docs/reference/api.md.
 
         Raises:
           UnavailableError: the connection broke; resume by passing the last `cursor` as `since`.

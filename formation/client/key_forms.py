@@ -1,4 +1,4 @@
-"""A key's seed encrypted with a passphrase, and a saved key in any encoding. See docs/reference/keys.md.
+"""A key's seed encrypted with a passphrase, and a saved key in any encoding. See docs/internals/security.md.
 
 Only the Ed25519 key (RFC 8032) is derived from a seed, so any key can be converted to each encoding at any time.
 """

@@ -671,7 +671,9 @@ class StateService:
                 self._failure = HostError(
                     f"the local state at height {height} differs from the cluster's: the store is corrupt, or "
                     "this node runs an older version than the voters",
-                    hint=("compare versions with formation node list elsewhere, and upgrade; or see docs/reference/repair.md"),
+                    hint=(
+                        "compare versions with formation node list elsewhere, and upgrade; or see docs/reference/operations.md"
+                    ),
                 )
                 self._commit_wanted.set()
             case Fault(node_id, reason):

@@ -52,8 +52,8 @@ Formfile](formfile.md) lists all directives.
 """
 _EVENTS_TEXT = """
 Every change in a cluster is an operation in its log, and each operation is one of these events. `formation events -f` shows
-them, and `-o json` includes their fields under `fields`. [Streams](streams.md) describes the delivery guarantees. A class C
-(commutative) event takes effect once a quorum has certified it, and a class O (ordered) event once it is final.
+them, and `-o json` includes their fields under `fields`. [The API](api.md#the-event-stream) gives the delivery guarantees.
+A class C (commutative) event takes effect once a quorum has certified it, and a class O (ordered) event once it is final.
 """
 _WRITERS = {
     Writer.ACCOUNT: "account",

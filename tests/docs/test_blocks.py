@@ -33,7 +33,7 @@ _NOT_TYPED = {
     "docs/internals/contributing.md: FORMATION_REWRITE_DOCS=1 pytest": "it rewrites what tests compare with",
     "docs/internals/chaos.md: ./bootstrap chaos": "hours; e2e/test_chaos.py is a short run",
     "bench/README.md: ./bootstrap bench": "an hour, and it rewrites the figures; tests/bench runs tiny sizes",
-    "docs/reference/laptops.md: formation context": "it needs a second machine; e2e/test_laptop.py runs them through an sshd",
+    "docs/reference/install.md: formation context": "it needs a second machine; e2e/test_laptop.py runs them through an sshd",
     "docs/reference/devices.md: formation vm": "it needs two GPUs",
     "examples/guestbook/README.md: formation image": "minutes, for two Debian images",
 }

@@ -98,3 +98,16 @@ def test_index_lists_every_page() -> None:
 def test_the_check_of_links_can_fail() -> None:
     text = "[a](docs/nothing.md) [b](docs/reference/dns.md#nothing) [c](docs/reference/dns.md#settings)"
     assert len(broken_links(ROOT / "README.md", text)) == 2
+
+
+# What the errors, help and generated files of each release refer to.
+_PRINTED = {
+    "docs": "api clusters compose confinement devices dns formfile ingress metrics operations vms",
+    "docs/internals": "confinement",
+    "docs/reference": "api bind-mounts clusters compose devices dns formfile ingress install lan metrics operations repair",
+}
+
+
+def test_the_pages_that_a_release_prints_keep_their_address() -> None:
+    pages = [f"{folder}/{name}.md" for folder, names in _PRINTED.items() for name in names.split()]
+    assert [page for page in pages if not (ROOT / page).is_file()] == []

@@ -74,11 +74,9 @@ def test_a_single_vm(lab: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 # The pages in the order in which they run, each with the set-up that it assumes.
 _GIVEN = {
-    "services": "formation image build examples/hello && formation image tag hello web:2",
-    "migration": "formation vm delete web --yes --force && formation cordon --host $BERLIN && formation create hello web"
-    " && formation uncordon --host $BERLIN",
+    "vms": "formation image build examples/hello && formation image tag hello site:2 && formation cordon --host $BERLIN"
+    " && formation create hello web && formation uncordon --host $BERLIN",
     "networks": "formation uncordon && formation image build examples/hello --name postgres",
-    "mesh": "",
     "ingress": "",
 }
 

@@ -1,1 +1,1 @@
-"""Clones: copies of an app that run beside it. See docs/reference/clones.md."""
+"""Clones: copies of an app that run beside it. See docs/reference/updates.md."""

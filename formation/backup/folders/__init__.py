@@ -1,1 +1,1 @@
-"""Backups of host folders, which restic stores at a target. See docs/reference/folder-backups.md."""
+"""Backups of host folders, which restic stores at a target. See docs/reference/backups.md."""

@@ -1,4 +1,4 @@
-"""Chooses the host folders that an account backs up, and has nodes work in them. See docs/reference/folder-backups.md."""
+"""Chooses the host folders that an account backs up, and has nodes work in them. See docs/reference/backups.md."""
 
 from __future__ import annotations
 

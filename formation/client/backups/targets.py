@@ -1,4 +1,4 @@
-"""An account's backup targets, as `Cloud.backups.targets`. See docs/reference/backup-targets.md."""
+"""An account's backup targets, as `Cloud.backups.targets`. See docs/reference/backups.md."""
 
 from __future__ import annotations
 

@@ -194,7 +194,9 @@ SERVICE_OPTIONS = {
     ),
     "proxy_protocol": Option(_boolean, "true", "the ingress sends a PROXY protocol v2 header"),
     "tcp": Option(_tcp_ports, '["32000:5432"]', "TCP ports on the ingress, as `PORT` or `PORT:GUEST_PORT`"),
-    "lan_address": Option(_lan_address, "192.168.1.5", "its own [address on the LAN](lan.md), or `dhcp` or `off`"),
+    "lan_address": Option(
+        _lan_address, "192.168.1.5", "its own [address on the LAN](ports.md#an-address-on-the-lan), or `dhcp` or `off`"
+    ),
     "vm": Option(_choice("shared", "own"), "own", "whether it runs in the [app VM](#app-vms) or in its own VM", True),
     "cpus": Option(_integer(1, spec.VCPUS_MAX), "2", "vCPUs", True),
     "memory": Option(
@@ -218,7 +220,9 @@ SERVICE_OPTIONS = {
     "replicas": Option(lambda node: parse_replicas(_text(node), what=_WHAT), "2..8", "a count, or a range to scale within"),
     "target_cpu": Option(_integer(TARGET_CPU_PERCENT_MIN, TARGET_CPU_PERCENT_MAX), "60", "the percentage that scaling aims at"),
     "health": Option(lambda node: parse_health(_text(node), what=_WHAT), "http:80/healthz", "replaces `healthcheck.test`"),
-    "copies": Option(_integer(0, copies.COPY_COUNT_MAX), "2", "the number of other nodes with a [copy](copies.md)", True),
+    "copies": Option(
+        _integer(0, copies.COPY_COUNT_MAX), "2", "the number of other nodes with a [copy](durability.md#copies)", True
+    ),
     "copy_every": Option(
         partial(_seconds, low=copies.COPY_EVERY_S_MIN, high=copies.COPY_EVERY_S_MAX), "30s", "the time between copies", True
     ),
@@ -236,8 +240,8 @@ SERVICE_OPTIONS = {
         "`stop`, or `run` twice, the default without data",
         True,
     ),
-    "sleep_after": Option(_sleep_after, "5m", "the time without traffic after which it [sleeps](sleep.md), or `off`"),
-    "job": Option(_boolean, "true", "the service is a [job](jobs.md), which runs to completion"),
+    "sleep_after": Option(_sleep_after, "5m", "the time without traffic after which it [sleeps](resources.md#sleep), or `off`"),
+    "job": Option(_boolean, "true", "the service is a [job](vms.md#jobs), which runs to completion"),
     "schedule": Option(_text, '"0 3 * * *"', "runs it as a job at these times"),
     "timeout": Option(partial(_seconds, low=1, high=JOB_TIMEOUT_S_MAX), "1h", "the longest run of a job"),
     "time_zone": Option(_time_zone, "Europe/Berlin", "the zone of `schedule` and of `/etc/localtime`", True),

@@ -41,7 +41,7 @@ def _rows(parent: str, *rows: tuple[str, Support, str] | tuple[str, Support, str
 FULL, PARTIAL, HARMLESS, IGNORED, REFUSED = Support
 SERVICE = "services.*"
 _MANAGED = "the node manages the VM's process"
-_ON_LAN = "only for [an address on the LAN](lan.md)"
+_ON_LAN = "only for [an address on the LAN](ports.md#an-address-on-the-lan)"
 _IN_APP_VM = "only in an [app VM](#app-vms)"
 _SWARM = "only Docker Swarm uses it"
 _METADATA = "nothing reads it"
@@ -68,20 +68,24 @@ ROWS = (
         ("restart", PARTIAL, "`unless-stopped` is `always`, the default is `on-failure`, and retries are not counted"),
         ("tmpfs", PARTIAL, "in a VM of its own, only the option `size` applies"),
         ("extra_hosts", FULL, "`host-gateway` and LAN addresses need a [permission](access.md)"),
-        ("network_mode", PARTIAL, "`host` is [an address on the LAN](lan.md); `container:` must name a service of the app"),
+        (
+            "network_mode",
+            PARTIAL,
+            "`host` is [an address on the LAN](ports.md#an-address-on-the-lan); `container:` must name a service of the app",
+        ),
         ("pid ipc", PARTIAL, "`pid: host` is refused"),
         (
             "devices",
             PARTIAL,
-            "refused, except [serial ports](serial.md), `/dev/net/tun`, `/dev/fuse`, `/dev/urandom` and the like; "
-            "`/dev/dri` is left out, with a warning",
+            "refused, except [serial ports](devices.md#serial-devices), `/dev/net/tun`, `/dev/fuse`, `/dev/urandom` "
+            "and the like; `/dev/dri` is left out, with a warning",
         ),
         ("gpus runtime", PARTIAL, "a GPU needs its model in `x-formation.gpus`; other runtimes have no effect"),
         ("platform", PARTIAL, "`linux/amd64` or `linux/arm64`"),
         ("pull_policy", PARTIAL, "periodic policies are `missing`; use `up --pull`"),
-        ("cap_add", PARTIAL, "it applies to [the guest's kernel](vpn.md)"),
+        ("cap_add", PARTIAL, "it applies to [the guest's kernel](devices.md#a-service-behind-a-vpn)"),
         ("device_cgroup_rules", PARTIAL, "only TUN and FUSE"),
-        ("labels label_file", FULL, "shown by the [Docker API](docker-api.md), and stored as secrets"),
+        ("labels label_file", FULL, "shown by the [Docker API](access.md#the-docker-api), and stored as secrets"),
         ("annotations attach develop", HARMLESS, _METADATA),
         ("logging", HARMLESS, "the node keeps the log"),
         ("userns_mode uts cgroup isolation", HARMLESS, "the VM is the sandbox"),
@@ -102,7 +106,7 @@ ROWS = (
             "this hook is not run",
             "move the command into the entrypoint, or into a service that this one awaits with service_completed_successfully",
         ),
-        ("use_api_socket", PARTIAL, "the read-only [Docker API](docker-api.md), without registry logins"),
+        ("use_api_socket", PARTIAL, "the read-only [Docker API](access.md#the-docker-api), without registry logins"),
         ("provider models", REFUSED, "it needs a Docker plug-in"),
         ("credential_spec", REFUSED, "it is for Windows containers"),
     ),
@@ -126,7 +130,7 @@ ROWS = (
     ),
     *_rows(
         f"{SERVICE}.deploy",
-        ("replicas", FULL, "more than one makes a [service](services.md), which cannot have anonymous volumes"),
+        ("replicas", FULL, "more than one makes a [service](vms.md#replicas), which cannot have anonymous volumes"),
         ("resources restart_policy update_config", FULL, ""),
         ("mode", PARTIAL, "`replicated-job` is a job; `global` has no effect, and `global-job` is refused"),
         ("placement", FULL, ""),
@@ -161,7 +165,11 @@ ROWS = (
     *_rows(
         f"{SERVICE}.networks.*",
         ("aliases", FULL, ""),
-        ("ipv4_address", PARTIAL, "on the [LAN](lan.md), or [within the app VM](networks.md#fixed-addresses)"),
+        (
+            "ipv4_address",
+            PARTIAL,
+            "on the [LAN](ports.md#an-address-on-the-lan), or [within the app VM](networks.md#fixed-addresses)",
+        ),
         ("ipv6_address", PARTIAL, "not assigned; refused if a service refers to the address"),
         ("mac_address", PARTIAL, _ON_LAN),
         ("interface_name link_local_ips driver_opts priority gw_priority", HARMLESS, ""),
@@ -191,7 +199,7 @@ ROWS = (
     *_rows(
         "networks.*",
         ("name external", FULL, "`up` offers to create a missing external network"),
-        ("driver", PARTIAL, "`bridge`, `overlay`, and [`macvlan` and `ipvlan`](lan.md)"),
+        ("driver", PARTIAL, "`bridge`, `overlay`, and [`macvlan` and `ipvlan`](ports.md#an-address-on-the-lan)"),
         ("internal", FULL, ""),
         ("ipam driver_opts", PARTIAL, _ON_LAN),
         ("enable_ipv4 enable_ipv6 attachable labels", HARMLESS, "the mesh assigns IPv4 and IPv6 addresses"),
@@ -199,7 +207,11 @@ ROWS = (
     *_rows(
         "volumes.*",
         ("name external", FULL, "an external volume must exist: `formation volume create`"),
-        ("driver driver_opts", PARTIAL, "`local`, also with a bind, tmpfs, or [NFS and CIFS](nas.md); others need a share"),
+        (
+            "driver driver_opts",
+            PARTIAL,
+            "`local`, also with a bind, tmpfs, or [NFS and CIFS](volumes.md#nfs-and-cifs-volumes); others need a share",
+        ),
         ("labels", HARMLESS, ""),
     ),
     *_rows(

@@ -3,8 +3,8 @@
 py-libp2p 0.8.1's Yamux is not used: it does not enforce receive windows, resets a stream whose reader pauses for 5 s, and sends
 a window update for every read. `Muxer` describes its other defects.
 
-`YamuxSession.receive` accepts chunks of any size, and outgoing frames go to a callback. Payload is delivered as it arrives, so an
-incomplete frame needs no buffer of its own. `now_s` is used only to tune windows.
+`YamuxSession.receive` accepts chunks of any size, and outgoing frames go to a callback. Payload is delivered as it arrives, so
+an incomplete frame needs no buffer of its own. `now_s` is used only to tune windows.
 
 A peer can open CHANNEL_COUNT_MAX streams and fill each one's window plus WINDOW_EXCESS_MAX_BYTES. Exceeding a window or
 violating the specification raises DecodeError, which ends the connection.

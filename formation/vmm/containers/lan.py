@@ -30,7 +30,7 @@ READING_PAUSE_S_MIN = 2.0
 READING_PAUSE_S_MAX = 30.0
 READING_PAUSE_DIVISOR = 10
 
-_NO_DHCP = "no DHCP server answers; set x-formation.lan_address to an address or to off, and see docs/reference/lan.md"
+_NO_DHCP = "no DHCP server answers; set x-formation.lan_address to an address or to off, and see docs/reference/ports.md"
 _NOT_CONFIGURED = "its interface has lost the address; restart the app"
 
 

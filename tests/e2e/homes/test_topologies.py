@@ -1,4 +1,4 @@
-"""The guestbook on the three topologies of docs/reference/homes.md, whose blocks set the machines up.
+"""The guestbook on the three topologies of docs/reference/networks.md, whose blocks set the machines up.
 
 A visitor uses one URL through a move, two address changes and the loss of the app's machine. Run pytest with `-s` to see
 the outages. The only settings that are not defaults are the data directories and the mirror of Docker Hub.
@@ -37,7 +37,7 @@ pytestmark = [
     pytest.mark.skipif(bool(reason := why_not()), reason=reason or "namespaces work"),
     NEEDS_REGISTRY,
 ]
-PAGE = (ROOT / "docs/reference/homes.md").read_text()
+PAGE = (ROOT / "docs/reference/networks.md").read_text()
 IMAGES = ("python:3.11-slim", "redis:7")
 VMS = ("guestbook-db", "guestbook-web")
 PATIENCE_S = 600

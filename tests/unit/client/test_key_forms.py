@@ -43,7 +43,7 @@ def test_an_invalid_phrase_is_rejected_without_being_echoed(text: str, why: str)
 
 @pytest.mark.slow
 def test_the_encrypted_form_is_as_documented() -> None:
-    """OpenSSL produces the same file by following docs/reference/keys.md. The passphrase is Unicode-normalised."""
+    """OpenSSL produces the same file by following docs/internals/security.md. The passphrase is Unicode-normalised."""
     secret = Argon2id(salt=SALT, length=32, iterations=3, lanes=1, memory_cost=64 * 1024).derive(b"T\xc3\xbcr")
     box = ChaCha20Poly1305(secret).encrypt(bytes(12), SEED, PUBLIC_KEY)
     text = f"formation-ed25519-encrypted-v1\n{PUBLIC_KEY.hex()}\n{SALT.hex()}\n{box.hex()}\n"

@@ -1,4 +1,4 @@
-"""Notes the paths on which a service does not see its visitors' addresses; see docs/reference/visitors.md. Pure."""
+"""Notes the paths on which a service does not see its visitors' addresses; see docs/reference/ports.md. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`formation state repair`: makes a stopped node's damaged or lost store usable again. See docs/reference/repair.md."""
+"""`formation state repair`: makes a stopped node's damaged or lost store usable again. See docs/reference/operations.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The API's resumable event stream. docs/reference/streams.md states its guarantees."""
+"""The API's resumable event stream. docs/reference/api.md states its guarantees."""
 
 from __future__ import annotations
 
