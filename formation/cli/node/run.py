@@ -21,7 +21,6 @@ from formation.api.host import ShownFinding
 from formation.cli.dashboard import WORKER_COMMAND
 from formation.cli.framework.terminal_text import DataWriter, printable
 from formation.cli.node.deferred_imports import deferred_imports
-from formation.cli.node.deferred_methods import deferred_methods
 from formation.cli.node.unused_modules import UNUSED_MODULES
 from formation.core.config import Value, config_path, load_settings, settings_to_toml
 from formation.core.errors import FormationError, HostError
@@ -44,7 +43,7 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
     if print_config:
         DataWriter().write(settings_to_toml(settings).encode(errors="surrogateescape"))
         return
-    with deferred_imports(UNUSED_MODULES), deferred_methods(), _collecting_only_new_objects():
+    with deferred_imports(UNUSED_MODULES), _collecting_only_new_objects():
         from formation.node.observability.logs import set_up_logs
         from formation.node.settings import node_settings
 
