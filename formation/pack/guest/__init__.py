@@ -14,7 +14,7 @@
 | `setup/bound.c` | finds or creates the part of a volume that `agent copied` mounts at another path |
 | `net/shared_addresses.c` | lets an app's service that binds one of its two addresses serve both |
 | `net/backlog.c`, `net/handshake.c` | keep the user-mode network from losing requests in a burst |
-| `net/interfaces.c` | `agent network`: the loopback interface, the first interface and the default route |
+| `net/configure.c`, `net/interfaces.c` | `agent network`: the loopback interface, the first interface and the default route |
 | `mesh.c` | the addresses, routes and routing rules of the mesh interface |
 | `supervisor.c` | PID 1 after `init`: restarts the service, reports its problems, shuts the guest down |
 | `service.c`, `begin.c` | the service's cgroup and namespaces; a command's user, environment and directory |

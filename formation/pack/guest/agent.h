@@ -286,7 +286,7 @@ int apply_options(const char *stage);
 /* net/backlog.c: scan the service's sockets if that is due or was requested. Returns the milliseconds until the next call. */
 int keep_backlogs(void);
 void request_backlog_scan(void);
-/* net/interfaces.c: `agent network HOME` configures all network interfaces. */
+/* net/configure.c: `agent network HOME` configures all network interfaces. */
 int configure_network(void);
 /* mesh.c: configure the mesh interface. */
 int join_mesh(void);

@@ -1,17 +1,16 @@
-/* `agent network HOME`: configures the loopback interface, eth0 with the default route, and the mesh interface.
+/* The address and the default route of eth0, and the kernel's settings for an interface.
  *
  * These are the calls of `ifconfig` and `route`, without a process for each. Source: netdevice(7).
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
-#include <errno.h>
+#include <limits.h>
 #include <net/if.h>
 #include <net/route.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
-#include <unistd.h>
 
 #include "netlink.h"
 #include "router.h"
@@ -43,18 +42,8 @@ bool configure_eth0(void) {
     return is_configured;
 }
 
-static bool connect_user_mode(void) {
-    struct sockaddr own = read_address("/vm/address");
-    struct sockaddr_in ipv4;
-    memcpy(&ipv4, &own, sizeof ipv4);
-    return configure_eth0() && send_syn_ack_once(ipv4.sin_addr.s_addr, UINT32_MAX) && share_listeners();
-}
-
-int configure_network(void) {
-    open_netlink();
-    bool has_eth0 = !access(in_home("vm/address"), F_OK) && if_nametoindex("eth0");
-    /* The kernel gives the loopback interface its addresses. */
-    bool is_configured = raise_interface("lo") && (!has_eth0 || connect_user_mode());
-    if (!is_configured) printf("formation: the network is not fully configured: %s\n", strerror(errno));
-    return (!access(in_home("vm/mesh"), F_OK) && join_mesh()) || !is_configured;
+bool set_interface_option(const char *family, const char *interface, const char *name, const char *value) {
+    char path[PATH_MAX];
+    snprintf(path, sizeof path, "/proc/sys/net/%s/conf/%s/%s", family, interface, name);
+    return write_text(path, value);
 }

@@ -96,12 +96,6 @@ void end_visits(void) {
     shut(&netlink.fd);
 }
 
-bool set_interface_option(const char *family, const char *interface, const char *name, const char *value) {
-    char path[PATH_MAX];
-    snprintf(path, sizeof path, "/proc/sys/net/%s/conf/%s/%s", family, interface, name);
-    return write_text(path, value);
-}
-
 int lock_namespaces(void) {
     int fd = open(ROUTER_DIRECTORY "/lock", O_RDWR | O_CREAT | O_CLOEXEC, 0600);
     if (fd >= 0 && lockf(fd, F_LOCK, 0)) shut(&fd);

@@ -49,8 +49,6 @@ bool is_namespace_in_use(unsigned number);
 /* These two are called in the VM's namespace. `node` is the node's name server, or empty without the mesh. */
 bool create_namespace(unsigned number, const char *node);
 void destroy_namespace(unsigned number);
-/* Returns whether the setting /proc/sys/net/FAMILY/conf/INTERFACE/NAME was written. */
-bool set_interface_option(const char *family, const char *interface, const char *name, const char *value);
 
 /* ---- ../mesh.c; these send netlink requests for eth1 */
 
@@ -82,12 +80,17 @@ void add_peer_route(const char *address, const char *source);
 /* Returns the number of servers in a namespace's `dns` line, and copies the one at `index` if there is one. */
 size_t chosen_name_servers(size_t index, char *address);
 
-/* ---- interfaces.c, handshake.c, resolver.c, listeners.c, backlog.c */
+/* ---- interfaces.c */
 
 /* The IPv4 address in a file of the VM's configuration; 0.0.0.0 if the file is missing. */
 uint32_t configured_address(const char *name);
 /* Give eth0 the address, netmask and gateway in `vm/`. */
 bool configure_eth0(void);
+/* Returns whether the setting /proc/sys/net/FAMILY/conf/INTERFACE/NAME was written. */
+bool set_interface_option(const char *family, const char *interface, const char *name, const char *value);
+
+/* ---- handshake.c, resolver.c, listeners.c, backlog.c */
+
 /* Keep the kernel from repeating a SYN-ACK from this range to an address outside it. */
 bool send_syn_ack_once(uint32_t address, uint32_t mask);
 /* Start the name server of the present namespace in the background. Returns its process group, or -1. */
