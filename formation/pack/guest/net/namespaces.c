@@ -7,9 +7,7 @@
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
-#include <limits.h>
 #include <net/if.h>
-#include <sched.h>
 #include <signal.h>
 #include <spawn.h>
 #include <stdio.h>
@@ -28,8 +26,6 @@
 /* Programs take the first interface for the main one, so the indexes before this are left to LAN links. */
 enum { FIRST_PAIR_INDEX = 10 };
 
-#define NAMESPACE_FILE "namespace"
-
 /* A veth drops what exceeds its MTU, and the datagrams of published ports may exceed the mesh's. The routes have that limit. */
 static const struct pair {
     const char *inner, *outer;
@@ -45,28 +41,10 @@ static const char *const SETTINGS[][2] = {
     {"/proc/sys/net/ipv4/ping_group_range", "0 2147483647"},
 };
 
-static int own_namespace = -1;
-static unsigned visited;
-
-static const char *directory_of(unsigned number) {
-    static char path[sizeof ROUTER_DIRECTORY + 16];
-    snprintf(path, sizeof path, ROUTER_DIRECTORY "/%u", number);
-    return path;
-}
-
 static const char *outer_name(const struct pair *pair, unsigned number) {
     static char name[IFNAMSIZ];
     snprintf(name, sizeof name, "%s%u", pair->outer, number);
     return name;
-}
-
-static bool join(unsigned number) {
-    char path[PATH_MAX];
-    snprintf(path, sizeof path, "%s/" NAMESPACE_FILE, directory_of(number));
-    int fd = open(path, O_RDONLY | O_CLOEXEC);
-    bool has_joined = fd >= 0 && !setns(fd, CLONE_NEWNET);
-    shut(&fd);
-    return has_joined;
 }
 
 static bool replace_value(const char *name, const char *text) {
@@ -78,22 +56,6 @@ static bool write_private_address(unsigned number) {
     char line[32];
     snprintf(line, sizeof line, PRIVATE_ADDRESS "\n", number);
     return replace_value("vm/address", line);
-}
-
-bool visit_namespace(unsigned number) {
-    if (own_namespace < 0) own_namespace = open("/proc/self/ns/net", O_RDONLY | O_CLOEXEC);
-    home = directory_of(number);
-    if (number == visited && netlink.fd >= 0) return true;
-    if (number ? !join(number) : setns(own_namespace, CLONE_NEWNET)) return false;
-    visited = number;
-    open_netlink();
-    return true;
-}
-
-void end_visits(void) {
-    visit_namespace(0);
-    shut(&own_namespace);
-    shut(&netlink.fd);
 }
 
 int lock_namespaces(void) {
@@ -111,7 +73,7 @@ static pid_t resolver_group(void) {
 
 bool is_namespace_in_use(unsigned number) {
     struct stat wanted, found;
-    home = directory_of(number);
+    home = namespace_directory(number);
     if (stat(in_home(NAMESPACE_FILE), &wanted)) return false;
     DIR *processes = opendir("/proc");
     if (!processes) return true;
@@ -149,7 +111,7 @@ static void create_pair(const struct pair *pair, unsigned number) {
     nest_attribute(INFO_DATA, "", 0);
     nest_attribute(VETH_PEER, &link, sizeof link);
     describe_end(outer_name(pair, number), pair, number);
-    add_attribute(LINK_NAMESPACE, &own_namespace, 4);
+    add_attribute(LINK_NAMESPACE, &(int){vm_namespace_fd()}, 4);
     submit_request();
     if (!netlink.failure) raise_interface(pair->inner);
 }
@@ -167,13 +129,11 @@ static bool spawn_resolver(const char *node) {
 
 bool create_namespace(unsigned number, const char *node) {
     const struct pair *end = PAIRS + (*node ? 2 : 1);
-    home = directory_of(number);
+    home = namespace_directory(number);
     make_directories(in_home("vm"));
     if (!write_private_address(number) || !replace_value("vm/netmask", "255.255.255.0") || !replace_value("vm/gateway", "10.0.2.2"))
         return false;
-    if (!write_text(in_home(NAMESPACE_FILE), "") || unshare(CLONE_NEWNET)) return false;
-    visited = number;
-    open_netlink();
+    if (!write_text(in_home(NAMESPACE_FILE), "") || !visit_new_namespace(number)) return false;
     if (mount("/proc/self/ns/net", in_home(NAMESPACE_FILE), NULL, MS_BIND, NULL)) return false;
     for (size_t i = 0; i < sizeof SETTINGS / sizeof *SETTINGS; i++) write_text(SETTINGS[i][0], SETTINGS[i][1]);
     raise_interface("lo");
@@ -185,7 +145,7 @@ bool create_namespace(unsigned number, const char *node) {
 }
 
 void destroy_namespace(unsigned number) {
-    home = directory_of(number);
+    home = namespace_directory(number);
     if (access(home, F_OK)) return;
     pid_t resolver = resolver_group();
     if (resolver > 1) kill(-resolver, SIGKILL);
@@ -200,7 +160,7 @@ void destroy_namespace(unsigned number) {
     stop_loopback();
     if (visit_namespace(number)) remove_lan_links();
     visit_namespace(0);
-    home = directory_of(number);
+    home = namespace_directory(number);
     netlink.is_deleting = false;
     umount2(in_home(NAMESPACE_FILE), MNT_DETACH);
     remove_tree(home);
@@ -210,14 +170,14 @@ void destroy_namespace(unsigned number) {
 
 /* As in Docker, `ndots:0` keeps a search domain from hiding a service's name. */
 static const char *resolver_settings(unsigned number) {
-    const char *server = "nameserver " RESOLVER_ADDRESS "\n", *domains = read_file(directory_of(number), "/search", &(size_t){0});
+    const char *server = "nameserver " RESOLVER_ADDRESS "\n", *domains = read_file(namespace_directory(number), "/search", &(size_t){0});
     return domains ? formatted("%ssearch %s\noptions ndots:0\n", server, domains) : server;
 }
 
 /* `words` has the hostname's address, and then the published TCP ports. */
 static bool write_settings(unsigned number, char *words) {
     const char *hostname_address = strsep(&words, " ");
-    const char *mesh = read_file(directory_of(number), "/vm/mesh_ipv4", &(size_t){0});
+    const char *mesh = read_file(namespace_directory(number), "/vm/mesh_ipv4", &(size_t){0});
     if (!replace_value("vm/mesh_ipv4", mesh ? mesh : "")) return false;
     if (!words && !replace_value("vm/unpublished", "")) return false;
     return write_private_address(number) && replace_value("vm/hostname_address", hostname_address)
@@ -249,7 +209,7 @@ const char *enter_container_network(const char *id) {
     int lock = lock_namespaces();
     struct membership own = find_membership(id);
     if (!own.number) why = "the node has not prepared its network";
-    else if (!join(own.number)) why = "cannot enter its network namespace";
+    else if (!switch_to_namespace(own.number)) why = "cannot enter its network namespace";
     else if (!write_settings(own.number, own.words)) why = "cannot write its network settings";
     else if (own.is_owner) leave_kernel_path();
     shut(&lock);

@@ -27,6 +27,24 @@ int apply_router_step(const char *line, bool is_wanted);
 /* The namespace with which a line's object disappears, or 0. */
 unsigned namespace_of_step(const char *line);
 
+/* ---- visits.c */
+
+/* The file in a namespace's directory on which the namespace is mounted. */
+#define NAMESPACE_FILE "namespace"
+
+/* The next call overwrites the result. */
+const char *namespace_directory(unsigned number);
+/* Move this process into a namespace for good. Its `home` and its netlink socket stay as they are. */
+bool switch_to_namespace(unsigned number);
+/* Switch this process, its `home` and its netlink socket to a namespace; 0 is the VM's own. */
+bool visit_namespace(unsigned number);
+/* Switch this process and its netlink socket to a new, empty namespace, which gets this number. */
+bool visit_new_namespace(unsigned number);
+/* A descriptor of the VM's own namespace, from the first `visit_namespace` until `end_visits`. */
+int vm_namespace_fd(void);
+/* Return to the VM's namespace, and close the descriptors that lead there. */
+void end_visits(void);
+
 /* ---- namespaces.c */
 
 struct membership {
@@ -38,10 +56,6 @@ struct membership {
 struct membership find_membership(const char *id);
 /* Move the caller into a container's namespace, and write its addresses and name server to `vm/`. Returns NULL, or why not. */
 const char *enter_container_network(const char *id);
-/* Switch this process, its `home` and its netlink socket to a namespace; 0 is the VM's own. */
-bool visit_namespace(unsigned number);
-/* Return to the VM's namespace, and close the descriptors that lead there. */
-void end_visits(void);
 /* Keep other processes from changing or entering a namespace. Returns a descriptor to close, or -1. */
 int lock_namespaces(void);
 /* Whether it has a process other than its name server. */
