@@ -9,68 +9,27 @@
  * The UDP sockets of shared_addresses.c are checked at the same times.
  */
 #define _GNU_SOURCE
-#include <dirent.h>
 #include <fcntl.h>
 #include <limits.h>
 #include <netinet/in.h>
-#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
 #include "router.h"
+#include "sockets.h"
 
 enum {
     /* libslirp repeats a SYN after 6 s. */
     CHECK_INTERVAL_MS = 5000,
-    /* Per process. A server opens its listeners before its connections, so they have low numbers. */
-    SOCKET_COUNT_MAX = 256,
     NETSTAT_SIZE_MAX = 4096,
-    SYS_PIDFD_OPEN = 434,
-    SYS_PIDFD_GETFD = 438,
 };
 
 static bool is_requested;
 
-int socket_option(int fd, int name) {
-    int value = 0;
-    getsockopt(fd, SOL_SOCKET, name, &value, &(socklen_t){sizeof value});
-    return value;
-}
-
 static void raise_backlog(int fd) {
     if (socket_option(fd, SO_ACCEPTCONN) && socket_option(fd, SO_PROTOCOL) == IPPROTO_TCP) listen(fd, INT_MAX);
-}
-
-static void visit_process(pid_t pid, void (*visit)(int fd)) {
-    char path[32], kind[sizeof "socket:" - 1];
-    snprintf(path, sizeof path, "/proc/%d/fd", pid);
-    DIR *directory = opendir(path);
-    if (!directory) return;
-    int process = syscall(SYS_PIDFD_OPEN, pid, 0), socket_count = 0;
-    for (struct dirent *entry; socket_count < SOCKET_COUNT_MAX && (entry = readdir(directory));) {
-        /* Only sockets are copied, because closing a file can block. */
-        if (readlinkat(dirfd(directory), entry->d_name, kind, sizeof kind) != sizeof kind) continue;
-        if (memcmp(kind, "socket:", sizeof kind)) continue;
-        socket_count++;
-        int copy = syscall(SYS_PIDFD_GETFD, process, atoi(entry->d_name), 0);
-        visit(copy);
-        close(copy);
-    }
-    close(process);
-    closedir(directory);
-}
-
-void visit_sockets(void (*visit)(int fd)) {
-    DIR *directory = opendir("/proc");
-    if (!directory) return;
-    for (struct dirent *entry; (entry = readdir(directory));) {
-        pid_t pid = atoi(entry->d_name);
-        /* Kernel threads, which are most of the list, have no session. */
-        if (pid > 0 && getsid(pid) > 0) visit_process(pid, visit);
-    }
-    closedir(directory);
 }
 
 /* The file begins with a line of names and a line of their values. */

@@ -12,14 +12,7 @@
 #include <unistd.h>
 
 #include "router.h"
-
-enum {
-    /* For each table. A media server opens many UDP ports. */
-    LISTENER_COUNT_MAX = 1000,
-    TCP_ESTABLISHED_STATE = 0x01,
-    TCP_LISTEN_STATE = 0x0A,
-    UDP_UNCONNECTED_STATE = 0x07,
-};
+#include "sockets.h"
 
 /* No service binds this address, so only a socket on all IPv4 addresses conflicts with it. */
 #define PROBE_ADDRESS "127.0.0.12"
@@ -33,8 +26,6 @@ static bool accepts_ipv4(int type, unsigned port) {
     return is_taken;
 }
 
-static bool is_mapped(const uint32_t address[4]) { return !address[0] && !address[1] && address[2] == htonl(0xFFFF); }
-
 static void print_shared(const char *transport, unsigned port, uint32_t address) {
     if (shared_address() && address == configured_address("/vm/address"))
         printf("listener %s %u %s\n", transport, port, inet_ntoa((struct in_addr){shared_address()}));
@@ -43,7 +34,7 @@ static void print_shared(const char *transport, unsigned port, uint32_t address)
 static void print_table(const char *path, int family, int type) {
     const char *transport = type == SOCK_STREAM ? "tcp" : "udp";
     char line[256], digits[33], text[INET6_ADDRSTRLEN];
-    unsigned port, state, left = LISTENER_COUNT_MAX;
+    unsigned port, state, left = TABLE_ROW_COUNT_MAX;
     FILE *file = fopen(path, "re");
     while (file && left && fgets(line, sizeof line, file)) {
         uint32_t address[4] = {0};
@@ -66,44 +57,4 @@ void print_listeners(void) {
     print_table("/proc/net/tcp6", AF_INET6, SOCK_STREAM);
     print_table("/proc/net/udp", AF_INET, SOCK_DGRAM);
     print_table("/proc/net/udp6", AF_INET6, SOCK_DGRAM);
-}
-
-static unsigned long sum_inodes(const char *path, uint32_t wanted) {
-    char line[256], digits[33];
-    unsigned long inode, sum = 0;
-    FILE *file = fopen(path, "re");
-    for (unsigned state, left = LISTENER_COUNT_MAX; file && left && fgets(line, sizeof line, file); left--) {
-        uint32_t address[4] = {0};
-        if (sscanf(line, " %*d: %32[0-9A-F]:%*x %*s %x %*s %*s %*s %*s %*s %lu", digits, &state, &inode) != 3) continue;
-        sscanf(digits, "%8x%8x%8x%8x", address, address + 1, address + 2, address + 3);
-        if (state == UDP_UNCONNECTED_STATE && address[is_mapped(address) ? 3 : 0] == wanted) sum += inode;
-    }
-    if (file) fclose(file);
-    return sum;
-}
-
-unsigned long identify_udp_sockets(uint32_t address) {
-    return sum_inodes("/proc/net/udp", address) + sum_inodes("/proc/net/udp6", address);
-}
-
-static void find_clients_in(const char *path, int family, void (*found)(const char *address)) {
-    char line[256], digits[33], text[INET6_ADDRSTRLEN];
-    uint8_t served[(UINT16_MAX + 1) / 8] = {0};
-    unsigned port, state;
-    FILE *file = fopen(path, "re");
-    while (file && fgets(line, sizeof line, file)) {
-        uint32_t address[4] = {0};
-        if (sscanf(line, " %*d: %*[0-9A-F]:%4x %32[0-9A-F]:%*x %x", &port, digits, &state) != 3) continue;
-        if (state == TCP_LISTEN_STATE) served[port / 8] |= 1 << port % 8;
-        if (state != TCP_ESTABLISHED_STATE || !(served[port / 8] & 1 << port % 8)) continue;
-        sscanf(digits, "%8x%8x%8x%8x", address, address + 1, address + 2, address + 3);
-        inet_ntop(is_mapped(address) ? AF_INET : family, is_mapped(address) ? address + 3 : address, text, sizeof text);
-        if (strcmp(text, "::1") && strncmp(text, "127.", 4)) found(text);
-    }
-    if (file) fclose(file);
-}
-
-void find_clients(void (*found)(const char *address)) {
-    find_clients_in("/proc/net/tcp", AF_INET, found);
-    find_clients_in("/proc/net/tcp6", AF_INET6, found);
 }

@@ -23,6 +23,7 @@
 
 #include "lan/lan.h"
 #include "router.h"
+#include "sockets.h"
 
 #define UNCERTAIN ROUTER_DIRECTORY "/uncertain"
 #define TEMPORARY ROUTER_DIRECTORY "/new"

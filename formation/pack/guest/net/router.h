@@ -103,18 +103,11 @@ bool configure_eth0(void);
 /* Returns whether the setting /proc/sys/net/FAMILY/conf/INTERFACE/NAME was written. */
 bool set_interface_option(const char *family, const char *interface, const char *name, const char *value);
 
-/* ---- handshake.c, resolver.c, listeners.c, backlog.c */
+/* ---- handshake.c, resolver.c */
 
 /* Keep the kernel from repeating a SYN-ACK from this range to an address outside it. */
 bool send_syn_ack_once(uint32_t address, uint32_t mask);
 /* Start the name server of the present namespace in the background. Returns its process group, or -1. */
 pid_t start_container_resolver(unsigned number, const char *node);
-/* Pass on the remote address of each open TCP connection to a listener, except on the loopback interface. */
-void find_clients(void (*found)(const char *address));
-/* A number that changes with the unconnected UDP sockets on this address; 0 if there are none. */
-unsigned long identify_udp_sockets(uint32_t address);
-/* Pass on a copy of each socket of each process. */
-void visit_sockets(void (*visit)(int fd));
-int socket_option(int fd, int name);
 
 #endif

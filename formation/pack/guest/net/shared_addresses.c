@@ -12,6 +12,7 @@
 
 #include "bpf.h"
 #include "router.h"
+#include "sockets.h"
 
 enum { PROG_TYPE_SOCK_ADDR = 18, ATTACH_UDP4_SENDMSG = 14, TCP_LISTEN_CB = 11, SOCK_HASH_UPDATE = 70 };
 /* Offsets in `struct bpf_sock_addr`. */
@@ -132,9 +133,9 @@ static void record_udp_socket(int fd) {
     } own;
     if (socket_option(fd, SO_PROTOCOL) != IPPROTO_UDP || !getpeername(fd, &own.any, &(socklen_t){sizeof own})) return;
     if (getsockname(fd, &own.any, &(socklen_t){sizeof own})) return;
-    bool is_mapped = own.any.sa_family == AF_INET6 && IN6_IS_ADDR_V4MAPPED(&own.ipv6.sin6_addr);
-    if (!is_mapped && own.any.sa_family != AF_INET) return;
-    uint32_t address = is_mapped ? own.ipv6.sin6_addr.s6_addr32[3] : own.ipv4.sin_addr.s_addr;
+    bool is_mapped_ipv4 = own.any.sa_family == AF_INET6 && IN6_IS_ADDR_V4MAPPED(&own.ipv6.sin6_addr);
+    if (!is_mapped_ipv4 && own.any.sa_family != AF_INET) return;
+    uint32_t address = is_mapped_ipv4 ? own.ipv6.sin6_addr.s6_addr32[3] : own.ipv4.sin_addr.s_addr;
     /* Name and time servers have a socket for each address. */
     if (address == first || address == named) add_socket(udp_map, ntohs(own.ipv4.sin_port), fd, address == named ? REPLACE : KEEP);
 }
