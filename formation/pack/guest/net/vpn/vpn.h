@@ -15,13 +15,18 @@
 /* Forward packets, as a container does in Docker. */
 void allow_forwarding(void);
 bool is_forwarding_allowed(void);
+/* Whether an interface of this name is a service's, and not the runtime's. */
+bool is_added_interface(const char *name);
 /* Whether a service has added an interface. */
 bool has_added_interface(void);
 /* Whether such an interface is up, and has an address. */
 bool has_tunnel_interface(void);
 /* Whether the route to the internet leads into a tunnel. */
 bool is_tunnelled(void);
-/* Remove the interfaces, routes, rules and packet filters that a service has added. */
+
+/* ---- reset.c */
+
+/* Remove the interfaces, routes, rules and packet filters that a service has added to the caller's namespace. */
 void reset_network(void);
 
 /* ---- netfilter.c */
