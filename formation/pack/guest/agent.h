@@ -31,6 +31,8 @@ char *read_file(const char *directory, const char *name, size_t *size);
 bool write_text(const char *path, const char *text);
 /* Like `mkdir -p`. */
 void make_directories(const char *path);
+/* Create a directory or an empty file with its parents, unless it exists. */
+void make_mount_point(const char *path, bool is_file);
 /* The string at `*list` in a list of NUL-terminated strings; advances `*list` to the next one. */
 char *next_string(char **list);
 /* Whether a mount at `path` would hide the runtime or the whole root, once symbolic links are followed. */

@@ -71,6 +71,14 @@ void make_directories(const char *path) {
     }
 }
 
+void make_mount_point(const char *path, bool is_file) {
+    char parent[PATH_MAX];
+    snprintf(parent, sizeof parent, "%s", path);
+    if (is_file) *strrchr(parent, '/') = 0;
+    make_directories(parent);
+    if (is_file && access(path, F_OK)) close(open(path, O_WRONLY | O_CREAT | O_CLOEXEC, 0644));
+}
+
 char *next_string(char **list) {
     char *text = *list;
     *list += strlen(text) + 1;

@@ -44,14 +44,6 @@ static bool is_below(const char *path, const char *directory) {
     return !strncmp(path, directory, strlen(directory)) && path[strlen(directory)] == '/';
 }
 
-void make_mount_point(const char *path, bool is_file) {
-    char parent[PATH_MAX];
-    snprintf(parent, sizeof parent, "%s", path);
-    if (is_file) *strrchr(parent, '/') = 0;
-    make_directories(parent);
-    if (is_file && access(path, F_OK)) close(open(path, O_WRONLY | O_CREAT | O_CLOEXEC, 0644));
-}
-
 /* Store the outermost mount points below a directory. Returns their number. */
 static int find_inner(const char *directory, char **paths) {
     int count = 0;

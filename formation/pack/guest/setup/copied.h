@@ -37,7 +37,6 @@ uint64_t hash_bytes(uint64_t hash, const void *data, size_t size);
 enum source_state { SOURCE_AWAITED, SOURCE_FILE, SOURCE_DIRECTORY };
 /* Turn `ROOT/./SUBPATH` into the path to mount at `path`, and create it unless it is awaited. */
 enum source_state prepare_source(char *source, const char *kind, const char *path, bool is_written);
-void make_mount_point(const char *path, bool is_file);
 /* Bind `source` at `path` with further mount flags, and move the mounts below `path` on top of it. Returns NULL, or why not. */
 const char *cover(const char *path, const char *source, bool is_file, int flags);
 
