@@ -103,8 +103,13 @@ void begin_program(char *data, size_t size);
 int begin_service(void);
 /* The ids that the service runs with. Exits if the guest has no such user. */
 void service_owner(uid_t *user, gid_t *group);
+
+/* ---- setup/service_options.c */
+
 /* A number that the image or the VM sets in one of the runtime's own variables, or `fallback`. */
 int service_option(const char *name, int fallback);
+/* The seconds between the stop signal and SIGKILL, for the service with this home. */
+int stop_timeout_s(const char *directory);
 
 /* ---- host/log.c */
 
@@ -255,8 +260,6 @@ void sync_guest(void);
 
 /* `agent supervise HOME`, as PID 1; or the first process of a sub-guest. Returns the exit status. */
 int supervise(void);
-/* The seconds between the stop signal and SIGKILL, for the service with this home. */
-int stop_timeout_s(const char *directory);
 
 /* ---- setup/one_off.c */
 

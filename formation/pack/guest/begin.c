@@ -54,17 +54,6 @@ static bool is_option(const char *item) {
     return false;
 }
 
-int service_option(const char *name, int fallback) {
-    for (const char *const *file = (const char *[]){"/image/env", "/vm/env", NULL}; *file; file++) {
-        size_t size = 0, name_size = strlen(name);
-        char *data = read_file(home, *file, &size);
-        for (char *item = data; item && item < data + size; item += strlen(item) + 1)
-            if (!strncmp(item, name, name_size) && item[name_size] == '=') fallback = atoi(item + name_size + 1);
-        free(data);
-    }
-    return fallback;
-}
-
 static void read_variables(const char *name) {
     size_t size = 0;
     char *data = read_file(home, name, &size);

@@ -38,8 +38,6 @@ enum {
     CANNOT_RUN_STATUS = 126,
     NOT_FOUND_STATUS = 127,
     TIMEOUT_STATUS = 124,
-    /* Docker's default, as in formation/core/model/process.py. */
-    STOP_TIMEOUT_S_DEFAULT = 10,
     /* A service has this long even if its hooks have used up the stop timeout, as in Kubernetes. */
     AFTER_HOOKS_MS = 2000,
     /* A container that is killed this soon after one of its processes ran out of memory has ended because of that. */
@@ -229,11 +227,6 @@ static void handle_events(int64_t until_ms) {
         if (pid == probe) probe = 0;
         if (pid == service) handle_service_exit(status);
     }
-}
-
-int stop_timeout_s(const char *directory) {
-    const char *text = read_file(directory, "/vm/stop_timeout_s", &(size_t){0});
-    return text ? atoi(text) : STOP_TIMEOUT_S_DEFAULT;
 }
 
 static void run_pre_stop(int64_t until_ms) {
