@@ -48,8 +48,6 @@ void stop_containers(void);
 
 /* Start the keeper of a container whose archive is on standard input. Returns the exit status. */
 int start_container(const char *id, const char *note);
-/* In a sub-guest's supervisor: the PID namespace that its service joins, as a path in the app VM; NULL if it has its own. */
-extern const char *shared_pid_namespace;
 
 /* ---- tunnel.c */
 
@@ -66,6 +64,10 @@ struct launch {
     uint32_t argument_count;
     bool has_init, is_folder_optional, may_use_tools;
 };
+
+/* In a sub-guest's supervisor: the PID namespace that its service joins, as a path in the app VM; NULL if it has its own.
+ * The keeper sets it before it forks the supervisor. */
+extern const char *shared_pid_namespace;
 
 /* Like `fork`, but the child must go on to `begin_service` or `begin_program`, which then run in a new container. The parent
  * gets that container's first process, or the child if it has failed. The parent must adopt orphans, and block SIGCHLD. */

@@ -22,6 +22,8 @@
 #define PID_FILE "/proc/self/fd/4"
 enum { PID_FD = 4 };
 
+const char *shared_pid_namespace;
+
 /* These are set in the child of `fork_for_crun`. */
 static const char *own_cgroup;
 static bool needs_init;

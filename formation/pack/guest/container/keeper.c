@@ -37,7 +37,6 @@ static const char *const LINKS[][2] = {
     {"formation/log", "dev/console"},
 };
 
-const char *shared_pid_namespace;
 static const char *id, *cgroup;
 static sigset_t handled;
 
