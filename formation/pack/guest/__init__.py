@@ -19,6 +19,7 @@
 | `supervisor.c` | PID 1 after `init`: restarts the service, reports its problems, shuts the guest down |
 | `service.c`, `begin.c` | the service's cgroup and namespaces; a command's user, environment and directory |
 | `setup/service_options.c` | the service's stop timeout, and the variables that configure the runtime |
+| `setup/pid_namespace.c` | runs a command in a PID namespace of its own, and passes signals on |
 | `setup/one_off.c`, `setup/one_off_root.c` | `agent run`: a command beside the service, in a root that is discarded |
 | `container/` | `agent containers`: the containers of an app VM, which has the file `/formation/vm/app_vm` |
 | `attached/` | `agent nas` and `agent serial`: the NAS volumes and serial devices of containers |

@@ -144,14 +144,30 @@ void refresh_guest(const uint8_t *data, size_t size);
 /* Give the kernel's random generator a new key that depends on `seed`. */
 bool reseed(const uint8_t *seed);
 
+/* ---- setup/pid_namespace.c */
+
+/* The exit status for a command that could not be started, as in `docker run`. */
+enum { NOT_RUN_STATUS = 125 };
+
+/* Whether the signal's default action would end this child, were it not PID 1. If so, the child is left suspended. */
+bool would_die_of(pid_t service, int number);
+/* Pass signals on until the child ends, and return its status. All signals are blocked. */
+int wait_passing_signals(pid_t child, bool is_init);
+/* Print why a command cannot run, and return NOT_RUN_STATUS. */
+int refuse_command(const char *why);
+/* Block all signals, and clone a process with its own PID and mount namespaces. */
+pid_t fork_isolated(void);
+/* Return in a child of `fork_for_crun`. The caller is PID 1, so the container does not outlive it. */
+void fork_container(bool has_init);
+/* `fork_isolated`, then `fork_container`. The caller's process passes signals on, and ends with the command's status. */
+void fork_temporary_container(void);
+
 /* ---- service.c */
 
 /* Start the service with these standard streams. Returns its main process, or -1. */
 pid_t start_service(const int streams[3]);
 /* Whether a service that begins with this program must be PID 1 of its own namespace. */
 bool needs_pid_1(const char *program);
-/* Whether the signal's default action would end this child, were it not PID 1. If so, the child is left suspended. */
-bool would_die_of(pid_t service, int number);
 void signal_service(pid_t service, int number);
 /* Kill all processes of the service, and wait until they are gone. */
 void kill_service(void);
@@ -265,8 +281,6 @@ int supervise(void);
 
 /* `agent run …` runs a command in a root of its own. Returns the exit status. */
 int run_one_off(int count, char **arguments);
-/* Return in a child of `fork_for_crun`. The caller's process passes signals on, and ends with the command's status. */
-void fork_temporary_container(void);
 
 /* ---- one function per file; an `int` result is an exit status */
 

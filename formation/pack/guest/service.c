@@ -27,7 +27,6 @@ enum {
     POLL_US = 10 * 1000,
     /* A killed process ends when its disk I/O does. */
     KILL_TIMEOUT_MS = 5000,
-    SUSPEND_TIMEOUT_MS = 1000,
 };
 
 static const char *const INIT_PROGRAMS[] = {
@@ -101,24 +100,6 @@ pid_t start_service(const int streams[3]) {
     if (enter_service_cgroup() && (!is_pid_1 || enter_namespaces())) _exit(begin_service());
     dprintf(2, "formation: cannot isolate the service: %s\n", strerror(errno));
     _exit(126);
-}
-
-bool would_die_of(pid_t service, int number) {
-    char status[32];
-    unsigned long long bit = 1ULL << (number - 1);
-    snprintf(status, sizeof status, "/proc/%d/status", service);
-    if (number == SIGWINCH || number == SIGCHLD || number == SIGURG || (number >= SIGCONT && number <= SIGTTOU)) return false;
-    if ((read_field(status, "SigCgt:", 16) | read_field(status, "SigIgn:", 16)) & bit) return false;
-    /* A process inside sigwait shows the awaited signals as unblocked. Suspending it brings back its real mask. */
-    siginfo_t event = {0};
-    kill(service, SIGSTOP);
-    for (int64_t until_ms = now_ms() + SUSPEND_TIMEOUT_MS; !event.si_pid && now_ms() < until_ms; usleep(POLL_US))
-        waitid(P_PID, service, &event, WSTOPPED | WEXITED | WNOHANG | WNOWAIT);
-    unsigned long long handled =
-        read_field(status, "SigCgt:", 16) | read_field(status, "SigIgn:", 16) | read_field(status, "SigBlk:", 16);
-    if (event.si_pid && event.si_code == CLD_STOPPED && !(handled & bit)) return true;
-    kill(service, SIGCONT);
-    return false;
 }
 
 /* The kernel discards a signal for which PID 1 has no handler. Waiting out the stop timeout would end the same way, but later. */

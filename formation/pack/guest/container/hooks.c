@@ -6,8 +6,6 @@
 
 #include "container.h"
 
-enum { NOT_RUN_STATUS = 125 };
-
 static int run_hook(char *payload, size_t size) {
     int reports[2];
     pid_t reaper = pipe2(reports, O_CLOEXEC) ? -1 : fork_beside_service(reports[1]);

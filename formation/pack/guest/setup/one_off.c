@@ -12,22 +12,16 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
-#include <sched.h>
-#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
-#include <sys/mount.h>
 #include <sys/stat.h>
-#include <sys/syscall.h>
-#include <sys/wait.h>
 #include <unistd.h>
 
 #include "../agent.h"
-#include "../container/container.h"
 
-enum { FIXED_COUNT = 5, MOUNT_FIELD_COUNT = 3, START_HEAD_SIZE = 7, NOT_RUN_STATUS = 125 };
+enum { FIXED_COUNT = 5, MOUNT_FIELD_COUNT = 3, START_HEAD_SIZE = 7 };
 
 struct payload {
     char *data;
@@ -76,21 +70,6 @@ static struct payload *describe(const char *user, const char *folder, bool has_e
     return &payload;
 }
 
-/* Pass signals on until the child ends, and return its status. All signals are blocked. */
-static int wait_for(pid_t child, bool is_init) {
-    sigset_t all;
-    sigfillset(&all);
-    for (int status, fatal = 0;;) {
-        int number = sigwaitinfo(&all, NULL);
-        for (pid_t pid; (pid = waitpid(-1, &status, WNOHANG)) > 0;)
-            if (pid == child) return WIFSIGNALED(status) ? 128 + (fatal ? fatal : WTERMSIG(status)) : WEXITSTATUS(status);
-        if (number <= 0 || number == SIGCHLD) continue;
-        /* SIGHUP means that the client has gone, and this process has two seconds left to clean up. */
-        if (number == SIGHUP || (is_init && would_die_of(child, number))) fatal = number;
-        kill(child, fatal ? SIGKILL : number);
-    }
-}
-
 static void begin(struct payload *payload) {
     setsid();
     if (isatty(0)) ioctl(0, TIOCSCTTY, 1);
@@ -111,39 +90,6 @@ static void detach(int *started) {
     dup2(1, 2);
 }
 
-static int refuse(const char *why) {
-    dprintf(2, "formation: cannot run the command: %s\n", why);
-    return NOT_RUN_STATUS;
-}
-
-/* Block all signals, and clone a process with its own PID and mount namespaces. */
-static pid_t fork_isolated(void) {
-    sigset_t all;
-    if (is_sub_guest() && isatty(0)) {
-        /* A container lacks the privilege to take a terminal from another session. */
-        signal(SIGHUP, SIG_IGN);
-        ioctl(0, TIOCNOTTY);
-        signal(SIGHUP, SIG_DFL);
-    }
-    sigfillset(&all);
-    sigprocmask(SIG_BLOCK, &all, NULL);
-    return syscall(SYS_clone, CLONE_NEWPID | CLONE_NEWNS | SIGCHLD, 0, 0, 0, 0);
-}
-
-/* Return in a child of `fork_for_crun`. The caller is PID 1, so the container does not outlive it. */
-static void fork_container(bool has_init) {
-    setpgid(0, 0);
-    pid_t first = fork_for_crun("commands", has_init);
-    if (first) _exit(first < 0 ? refuse(strerror(errno)) : wait_for(first, true));
-}
-
-void fork_temporary_container(void) {
-    pid_t child = fork_isolated();
-    if (child) _exit(child < 0 ? refuse(strerror(errno)) : wait_for(child, false));
-    if (umount2("/proc", MNT_DETACH) || mount("proc", "/proc", "proc", 0, NULL)) _exit(refuse(strerror(errno)));
-    fork_container(true);
-}
-
 int run_one_off(int count, char **arguments) {
     char directory[PATH_MAX], link[PATH_MAX], process[32];
     int mount_count = count < FIXED_COUNT ? -1 : atoi(arguments[4]), started = -1;
@@ -151,7 +97,7 @@ int run_one_off(int count, char **arguments) {
     char **mounts = arguments + FIXED_COUNT, **command = mounts + mount_count * MOUNT_FIELD_COUNT;
     const char *folder = or_file(arguments[3], "/image/workdir");
     struct payload *payload = describe(or_file(arguments[2], "/image/user"), folder, !strchr(arguments[1], 'e'), command);
-    if (!payload->count) return refuse("the image has no command, and none was given");
+    if (!payload->count) return refuse_command("the image has no command, and none was given");
     snprintf(directory, sizeof directory, RUNTIME "/disk/runs/%s", arguments[0]);
     snprintf(link, sizeof link, "%s/runs/%s", home, arguments[0]);
     mkdir(in_home("runs"), 0700);
@@ -164,22 +110,22 @@ int run_one_off(int count, char **arguments) {
     next_string(&program), next_string(&program);
     bool is_pid_1 = needs_pid_1(program);
     pid_t child = fork_isolated();
-    if (child < 0) return refuse(strerror(errno));
+    if (child < 0) return refuse_command(strerror(errno));
     if (!child) {
         const char *why = enter_one_off_root(directory, folder, mounts, mount_count);
-        if (why) _exit(refuse(why));
+        if (why) _exit(refuse_command(why));
         if (is_sub_guest()) {
             fork_container(!is_pid_1);
             begin_program(payload->data, payload->size);
         }
         pid_t inner = is_pid_1 ? 0 : fork();
         if (!inner) begin(payload);
-        _exit(inner < 0 ? refuse(strerror(errno)) : wait_for(inner, false));
+        _exit(inner < 0 ? refuse_command(strerror(errno)) : wait_passing_signals(inner, false));
     }
     snprintf(process, sizeof process, "/proc/%d", child);
     symlink(process, link);
     if (started >= 0) write(started, "", 1);
-    int status = wait_for(child, true);
+    int status = wait_passing_signals(child, true);
     run_busybox((char *[]){"rm", "-rf", directory, link, NULL});
     return status;
 }
