@@ -5,6 +5,7 @@
 | `init` | the first PID 1: modules, disks and the overlay root, then network and volumes; later the console's shell |
 | `mounts.early`, `mounts` | the filesystems that `init` mounts |
 | `main.c`, `home.c`, `agent.h` | the agent's subcommands and shared code; see `compile_agent` |
+| `net/bpf/assembler.c` | assembles the BPF programs of the other files, whose jumps name labels |
 | `setup/cache.c` | `agent cache`: gives unused page cache back to the host; see also `memory` |
 | `setup/template.c` | `agent template`: waits to be saved as a template; gives a clone its randomness and configuration |
 | `setup/prepare.c` | /dev, kernel settings and /etc/hosts as a container runtime sets them up |

@@ -29,6 +29,7 @@
 #include <unistd.h>
 
 #include "../agent.h"
+#include "../net/bpf/assembler.h"
 #include "watches.h"
 
 enum {
@@ -296,16 +297,22 @@ static bool read_shares(void) {
 #define AUDIT_ARCHITECTURE 0xC00000B7
 #endif
 
+/* Offsets in `struct seccomp_data`, and the results of a filter. */
+enum { DATA_CALL = 0, DATA_ARCHITECTURE = 4, NOTIFY = 0x7FC00000, ALLOW = 0x7FFF0000 };
+
 static int install_filter(void) {
-    struct step { uint16_t code; uint8_t if_true, if_false; uint32_t operand; } steps[] = {
-        {0x20, 0, 0, 4}, /* A = the architecture */
-        {0x15, 0, 3, AUDIT_ARCHITECTURE},
-        {0x20, 0, 0, 0}, /* A = the call's number */
-        {0x15, 0, 1, SYS_inotify_add_watch},
-        {0x06, 0, 0, 0x7FC00000}, /* notify */
-        {0x06, 0, 0, 0x7FFF0000}, /* allow */
+    const struct statement filter[] = {
+        CLASSIC_LOAD_32(DATA_ARCHITECTURE),
+        CLASSIC_JUMP_IF_UNEQUAL(AUDIT_ARCHITECTURE, "allow"),
+        CLASSIC_LOAD_32(DATA_CALL),
+        CLASSIC_JUMP_IF_UNEQUAL(SYS_inotify_add_watch, "allow"),
+        CLASSIC_RETURN(NOTIFY),
+        LABEL("allow"),
+        CLASSIC_RETURN(ALLOW),
     };
-    struct { unsigned short count; struct step *steps; } program = {sizeof steps / sizeof *steps, steps};
+    struct classic_instruction instructions[sizeof filter / sizeof *filter];
+    size_t count = assemble_classic(filter, sizeof filter / sizeof *filter, instructions);
+    struct { unsigned short count; struct classic_instruction *instructions; } program = {count, instructions};
     /* Once the call has been received, a signal no longer interrupts it. */
     enum { WAIT_KILLABLE = 32 };
     return syscall(SYS_seccomp, SET_FILTER, SPECULATION_ALLOWED | NEW_LISTENER | WAIT_KILLABLE, &program);

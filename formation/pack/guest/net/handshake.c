@@ -13,25 +13,24 @@ enum { TIMEOUT_INIT = 1 };
 enum { TIMEOUT_JIFFIES = 120 * 250 };
 
 bool send_syn_ack_once(uint32_t address, uint32_t mask) {
-    const struct instruction program[] = {
+    const struct statement program[] = {
         /* if (ops->op == TIMEOUT_INIT && !ops->is_fullsock && (ops->local_ip4 & mask) == address) */
-        {LOAD_32, 2, 1, OPS_OPERATION, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 10, TIMEOUT_INIT},
-        {LOAD_32, 2, 1, OPS_IS_FULL_SOCKET, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 8, 0},
-        {LOAD_32, 2, 1, OPS_LOCAL_IP4, 0},
-        {AND_CONSTANT_32, 2, 0, 0, mask},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 5, address},
+        LOAD_32(R2, R1, OPS_OPERATION),
+        JUMP_IF_UNEQUAL_32(R2, TIMEOUT_INIT, "done"),
+        LOAD_32(R2, R1, OPS_IS_FULL_SOCKET),
+        JUMP_IF_UNEQUAL_32(R2, 0, "done"),
+        LOAD_32(R2, R1, OPS_LOCAL_IP4),
+        AND_CONSTANT_32(R2, mask),
+        JUMP_IF_UNEQUAL_32(R2, address, "done"),
         /* if ((ops->remote_ip4 & mask) != address) */
-        {LOAD_32, 2, 1, OPS_REMOTE_IP4, 0},
-        {AND_CONSTANT_32, 2, 0, 0, mask},
-        {SKIP_IF_EQUAL_32, 2, 0, 2, address},
+        LOAD_32(R2, R1, OPS_REMOTE_IP4),
+        AND_CONSTANT_32(R2, mask),
+        JUMP_IF_EQUAL_32(R2, address, "done"),
         /* ops->reply = TIMEOUT_JIFFIES; */
-        {MOVE_CONSTANT, 2, 0, 0, TIMEOUT_JIFFIES},
-        {STORE_32, 1, 2, OPS_REPLY, 0},
-        /* return 1; */
-        {MOVE_CONSTANT, 0, 0, 0, 1},
-        {EXIT, 0, 0, 0, 0},
+        MOVE_CONSTANT(R2, TIMEOUT_JIFFIES),
+        STORE_32(R1, OPS_REPLY, R2),
+        LABEL("done"),
+        RETURN(1),
     };
     return attach_to_guest(PROG_TYPE_SOCK_OPS, ATTACH_SOCK_OPS, program, sizeof program);
 }

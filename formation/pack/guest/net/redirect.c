@@ -32,7 +32,7 @@ static int open_root_cgroup(void) {
     return root;
 }
 
-bool attach_to_guest(uint32_t type, uint32_t attach_type, const struct instruction *program, size_t size) {
+bool attach_to_guest(uint32_t type, uint32_t attach_type, const struct statement *program, size_t size) {
     int root = open_root_cgroup(), loaded = load_bpf(type, attach_type, program, size);
     uint32_t attach[] = {root, loaded, attach_type, ALLOW_MULTI};
     bool is_attached = loaded >= 0 && !syscall(SYS_bpf, PROG_ATTACH, attach, sizeof attach);
@@ -59,42 +59,40 @@ static int attach_to_namespace(int program) {
     return link;
 }
 
-int redirect(const struct instruction *condition, size_t size, int map, int key_offset) {
-    const struct instruction assignment[] = {
+int redirect(const struct statement *condition, size_t size, int map, int key_offset) {
+    const struct statement assignment[] = {
         /* if ((socket = map[lookup->key])) */
-        {MOVE, 6, 1, 0, 0},
-        {LOAD_32, 2, 1, key_offset, 0},
-        {STORE_32, 10, 2, -4, 0},
-        {MOVE, 2, 10, 0, 0},
-        {ADD_CONSTANT, 2, 0, 0, -4},
-        {LOAD_CONSTANT_64, 1, PSEUDO_MAP_FD, 0, map},
-        {0, 0, 0, 0, 0},
-        {CALL, 0, 0, 0, MAP_LOOKUP_ELEM},
-        {SKIP_IF_EQUAL, 0, 0, 7, 0},
+        MOVE(R6, R1),
+        LOAD_32(R2, R1, key_offset),
+        STORE_32(STACK, -4, R2),
+        MOVE(R2, STACK),
+        ADD_CONSTANT(R2, -4),
+        LOAD_MAP(R1, map),
+        CALL(MAP_LOOKUP_ELEM),
+        JUMP_IF_EQUAL(R0, 0, NOT_REDIRECTED),
         /* sk_assign(lookup, socket, 0), sk_release(socket); */
-        {MOVE, 7, 0, 0, 0},
-        {MOVE, 1, 6, 0, 0},
-        {MOVE, 2, 7, 0, 0},
-        {MOVE_CONSTANT, 3, 0, 0, 0},
-        {CALL, 0, 0, 0, SK_ASSIGN},
-        {MOVE, 1, 7, 0, 0},
-        {CALL, 0, 0, 0, SK_RELEASE},
-        /* return SK_PASS; */
-        {MOVE_CONSTANT, 0, 0, 0, SK_PASS},
-        {EXIT, 0, 0, 0, 0},
+        MOVE(R7, R0),
+        MOVE(R1, R6),
+        MOVE(R2, R7),
+        MOVE_CONSTANT(R3, 0),
+        CALL(SK_ASSIGN),
+        MOVE(R1, R7),
+        CALL(SK_RELEASE),
+        LABEL(NOT_REDIRECTED),
+        RETURN(SK_PASS),
     };
-    struct instruction program[(size + sizeof assignment) / sizeof *assignment];
+    struct statement program[(size + sizeof assignment) / sizeof *assignment];
     memcpy(mempcpy(program, condition, size), assignment, sizeof assignment);
     return attach_to_namespace(load_bpf(PROG_TYPE_SK_LOOKUP, ATTACH_SK_LOOKUP, program, sizeof program));
 }
 
 bool redirect_port(in_addr_t address, int port, int udp, int tcp) {
-    const struct instruction condition[] = {
+    const struct statement condition[] = {
         /* if (lookup->local_port == port && lookup->local_ip4 == address) */
-        {LOAD_32, 2, 1, LOCAL_PORT, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 2 + ASSIGNMENT_LENGTH, port},
-        {LOAD_32, 2, 1, LOCAL_IP4, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, ASSIGNMENT_LENGTH, address},
+        LOAD_32(R2, R1, LOCAL_PORT),
+        JUMP_IF_UNEQUAL_32(R2, port, NOT_REDIRECTED),
+        LOAD_32(R2, R1, LOCAL_IP4),
+        JUMP_IF_UNEQUAL_32(R2, address, NOT_REDIRECTED),
     };
     int map = create_socket_map(MAP_TYPE_SOCKMAP, IPPROTO_UDP + 1);
     if (map < 0 || !add_socket(map, IPPROTO_UDP, udp, REPLACE) || !add_socket(map, IPPROTO_TCP, tcp, REPLACE)) return false;

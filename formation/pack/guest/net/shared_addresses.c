@@ -44,25 +44,24 @@ uint32_t shared_address(void) {
 
 /* The kernel removes a socket from the map when it closes. */
 static bool record_listeners(int map) {
-    const struct instruction program[] = {
+    const struct statement program[] = {
         /* if (ops->op == TCP_LISTEN_CB && (ops->local_ip4 == first || ops->local_ip4 == named)) */
-        {LOAD_32, 2, 1, OPS_OPERATION, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 11, TCP_LISTEN_CB},
-        {LOAD_32, 2, 1, OPS_LOCAL_IP4, 0},
-        {SKIP_IF_EQUAL_32, 2, 0, 1, first},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 8, named},
+        LOAD_32(R2, R1, OPS_OPERATION),
+        JUMP_IF_UNEQUAL_32(R2, TCP_LISTEN_CB, "done"),
+        LOAD_32(R2, R1, OPS_LOCAL_IP4),
+        JUMP_IF_EQUAL_32(R2, first, "record"),
+        JUMP_IF_UNEQUAL_32(R2, named, "done"),
+        LABEL("record"),
         /* map[ops->local_port] = the socket; */
-        {LOAD_32, 2, 1, OPS_LOCAL_PORT, 0},
-        {STORE_32, 10, 2, -4, 0},
-        {LOAD_CONSTANT_64, 2, PSEUDO_MAP_FD, 0, map},
-        {0, 0, 0, 0, 0},
-        {MOVE, 3, 10, 0, 0},
-        {ADD_CONSTANT, 3, 0, 0, -4},
-        {MOVE_CONSTANT, 4, 0, 0, 0},
-        {CALL, 0, 0, 0, SOCK_HASH_UPDATE},
-        /* return 1; */
-        {MOVE_CONSTANT, 0, 0, 0, 1},
-        {EXIT, 0, 0, 0, 0},
+        LOAD_32(R2, R1, OPS_LOCAL_PORT),
+        STORE_32(STACK, -4, R2),
+        LOAD_MAP(R2, map),
+        MOVE(R3, STACK),
+        ADD_CONSTANT(R3, -4),
+        MOVE_CONSTANT(R4, 0),
+        CALL(SOCK_HASH_UPDATE),
+        LABEL("done"),
+        RETURN(1),
     };
     return attach_to_guest(PROG_TYPE_SOCK_OPS, ATTACH_SOCK_OPS, program, sizeof program);
 }
@@ -76,13 +75,14 @@ static bool pin(int link) {
 
 bool share_listeners(void) {
     if (!shared_address()) return true;
-    const struct instruction condition[] = {
+    const struct statement condition[] = {
         /* if (lookup->protocol == IPPROTO_TCP && (lookup->local_ip4 == first || lookup->local_ip4 == named)) */
-        {LOAD_32, 2, 1, PROTOCOL, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 3 + ASSIGNMENT_LENGTH, IPPROTO_TCP},
-        {LOAD_32, 2, 1, LOCAL_IP4, 0},
-        {SKIP_IF_EQUAL_32, 2, 0, 1, first},
-        {SKIP_IF_UNEQUAL_32, 2, 0, ASSIGNMENT_LENGTH, named},
+        LOAD_32(R2, R1, PROTOCOL),
+        JUMP_IF_UNEQUAL_32(R2, IPPROTO_TCP, NOT_REDIRECTED),
+        LOAD_32(R2, R1, LOCAL_IP4),
+        JUMP_IF_EQUAL_32(R2, first, "redirect"),
+        JUMP_IF_UNEQUAL_32(R2, named, NOT_REDIRECTED),
+        LABEL("redirect"),
     };
     /* Go listens with Multipath TCP if it can, and the map cannot take such a socket. */
     write_text("/proc/sys/net/mptcp/enabled", "0");
@@ -94,33 +94,32 @@ bool share_listeners(void) {
 /* ---- UDP */
 
 static bool redirect_datagrams(void) {
-    const struct instruction condition[] = {
+    const struct statement condition[] = {
         /* if (lookup->protocol == IPPROTO_UDP && lookup->local_ip4 == named && lookup->remote_ip4 is in the mesh) */
-        {LOAD_32, 2, 1, PROTOCOL, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 5 + ASSIGNMENT_LENGTH, IPPROTO_UDP},
-        {LOAD_32, 2, 1, LOCAL_IP4, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 3 + ASSIGNMENT_LENGTH, named},
-        {LOAD_32, 2, 1, REMOTE_IP4, 0},
-        {AND_CONSTANT_32, 2, 0, 0, mesh_mask},
-        {SKIP_IF_UNEQUAL_32, 2, 0, ASSIGNMENT_LENGTH, named & mesh_mask},
+        LOAD_32(R2, R1, PROTOCOL),
+        JUMP_IF_UNEQUAL_32(R2, IPPROTO_UDP, NOT_REDIRECTED),
+        LOAD_32(R2, R1, LOCAL_IP4),
+        JUMP_IF_UNEQUAL_32(R2, named, NOT_REDIRECTED),
+        LOAD_32(R2, R1, REMOTE_IP4),
+        AND_CONSTANT_32(R2, mesh_mask),
+        JUMP_IF_UNEQUAL_32(R2, named & mesh_mask, NOT_REDIRECTED),
     };
     return redirect(condition, sizeof condition, udp_map, LOCAL_PORT) >= 0;
 }
 
 static bool rewrite_replies(void) {
-    const struct instruction program[] = {
+    const struct statement program[] = {
         /* if (message->source == first && message->destination is in the mesh) */
-        {LOAD_32, 2, 1, SOURCE_IP4, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 5, first},
-        {LOAD_32, 2, 1, DESTINATION_IP4, 0},
-        {AND_CONSTANT_32, 2, 0, 0, mesh_mask},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 2, named & mesh_mask},
+        LOAD_32(R2, R1, SOURCE_IP4),
+        JUMP_IF_UNEQUAL_32(R2, first, "done"),
+        LOAD_32(R2, R1, DESTINATION_IP4),
+        AND_CONSTANT_32(R2, mesh_mask),
+        JUMP_IF_UNEQUAL_32(R2, named & mesh_mask, "done"),
         /* message->source = named; */
-        {MOVE_CONSTANT, 2, 0, 0, named},
-        {STORE_32, 1, 2, SOURCE_IP4, 0},
-        /* return 1; */
-        {MOVE_CONSTANT, 0, 0, 0, 1},
-        {EXIT, 0, 0, 0, 0},
+        MOVE_CONSTANT(R2, named),
+        STORE_32(R1, SOURCE_IP4, R2),
+        LABEL("done"),
+        RETURN(1),
     };
     return attach_to_guest(PROG_TYPE_SOCK_ADDR, ATTACH_UDP4_SENDMSG, program, sizeof program);
 }

@@ -136,14 +136,14 @@ static void accept_connection(void) {
 }
 
 static bool redirect_connections(void) {
-    const struct instruction condition[] = {
+    const struct statement condition[] = {
         /* if (lookup->protocol == IPPROTO_TCP && lookup->local_ip4 == 127.0.0.1 && lookup->remote_ip4 != OWN_ADDRESS) */
-        {LOAD_32, 2, 1, PROTOCOL, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 4 + ASSIGNMENT_LENGTH, IPPROTO_TCP},
-        {LOAD_32, 2, 1, LOCAL_IP4, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 2 + ASSIGNMENT_LENGTH, htonl(INADDR_LOOPBACK)},
-        {LOAD_32, 2, 1, REMOTE_IP4, 0},
-        {SKIP_IF_EQUAL_32, 2, 0, ASSIGNMENT_LENGTH, inet_addr(OWN_ADDRESS)},
+        LOAD_32(R2, R1, PROTOCOL),
+        JUMP_IF_UNEQUAL_32(R2, IPPROTO_TCP, NOT_REDIRECTED),
+        LOAD_32(R2, R1, LOCAL_IP4),
+        JUMP_IF_UNEQUAL_32(R2, htonl(INADDR_LOOPBACK), NOT_REDIRECTED),
+        LOAD_32(R2, R1, REMOTE_IP4),
+        JUMP_IF_EQUAL_32(R2, inet_addr(OWN_ADDRESS), NOT_REDIRECTED),
     };
     struct sockaddr_in own = endpoint(OWN_ADDRESS, 0);
     int map = create_socket_map(MAP_TYPE_SOCKHASH, TARGET_COUNT_MAX);

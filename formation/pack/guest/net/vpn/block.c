@@ -18,37 +18,35 @@ enum { PROG_DETACH = 9, PROG_TYPE_CGROUP_SKB = 8, ATTACH_EGRESS = 1, SKB_LOAD_BY
 enum { SKB_PROTOCOL = 16, SKB_INTERFACE = 40, DESTINATION = 16 };
 
 static int load_program(void) {
-    const struct instruction program[] = {
+    const struct statement program[] = {
         /* if (packet->protocol != IPv4) return 1; */
-        {LOAD_32, 2, 1, SKB_PROTOCOL, 0},
-        {SKIP_IF_UNEQUAL_32, 2, 0, 20, htons(ETHERTYPE_IP)},
+        LOAD_32(R2, R1, SKB_PROTOCOL),
+        JUMP_IF_UNEQUAL_32(R2, htons(ETHERTYPE_IP), "pass"),
         /* Copy the destination and the ports to the stack. */
-        {LOAD_32, 6, 1, SKB_INTERFACE, 0},
-        {MOVE_CONSTANT, 2, 0, 0, DESTINATION},
-        {MOVE, 3, 10, 0, 0},
-        {ADD_CONSTANT, 3, 0, 0, -8},
-        {MOVE_CONSTANT, 4, 0, 0, 8},
-        {CALL, 0, 0, 0, SKB_LOAD_BYTES},
+        LOAD_32(R6, R1, SKB_INTERFACE),
+        MOVE_CONSTANT(R2, DESTINATION),
+        MOVE(R3, STACK),
+        ADD_CONSTANT(R3, -8),
+        MOVE_CONSTANT(R4, 8),
+        CALL(SKB_LOAD_BYTES),
         /* if (destination_port == 53) return 0; */
-        {LOAD_32, 2, 10, -4, 0},
-        {AND_CONSTANT_32, 2, 0, 0, htonl(UINT16_MAX)},
-        {SKIP_IF_EQUAL_32, 2, 0, 9, htonl(DNS_PORT)},
+        LOAD_32(R2, STACK, -4),
+        AND_CONSTANT_32(R2, htonl(UINT16_MAX)),
+        JUMP_IF_EQUAL_32(R2, htonl(DNS_PORT), "drop"),
         /* if (interface is lo or eth1 || destination is private) return 1; */
-        {SKIP_IF_EQUAL_32, 6, 0, 10, if_nametoindex("lo")},
-        {SKIP_IF_EQUAL_32, 6, 0, 9, if_nametoindex("eth1")},
-        {LOAD_32, 2, 10, -8, 0},
-        {AND_CONSTANT_32, 2, 0, 0, inet_addr("255.255.0.0")},
-        {SKIP_IF_EQUAL_32, 2, 0, 6, inet_addr("192.168.0.0")},
-        {AND_CONSTANT_32, 2, 0, 0, inet_addr("255.240.0.0")},
-        {SKIP_IF_EQUAL_32, 2, 0, 4, inet_addr("172.16.0.0")},
-        {AND_CONSTANT_32, 2, 0, 0, inet_addr("255.0.0.0")},
-        {SKIP_IF_EQUAL_32, 2, 0, 2, inet_addr("10.0.0.0")},
-        /* return 0; */
-        {MOVE_CONSTANT, 0, 0, 0, 0},
-        {EXIT, 0, 0, 0, 0},
-        /* return 1; */
-        {MOVE_CONSTANT, 0, 0, 0, 1},
-        {EXIT, 0, 0, 0, 0},
+        JUMP_IF_EQUAL_32(R6, if_nametoindex("lo"), "pass"),
+        JUMP_IF_EQUAL_32(R6, if_nametoindex("eth1"), "pass"),
+        LOAD_32(R2, STACK, -8),
+        AND_CONSTANT_32(R2, inet_addr("255.255.0.0")),
+        JUMP_IF_EQUAL_32(R2, inet_addr("192.168.0.0"), "pass"),
+        AND_CONSTANT_32(R2, inet_addr("255.240.0.0")),
+        JUMP_IF_EQUAL_32(R2, inet_addr("172.16.0.0"), "pass"),
+        AND_CONSTANT_32(R2, inet_addr("255.0.0.0")),
+        JUMP_IF_EQUAL_32(R2, inet_addr("10.0.0.0"), "pass"),
+        LABEL("drop"),
+        RETURN(0),
+        LABEL("pass"),
+        RETURN(1),
     };
     return load_bpf(PROG_TYPE_CGROUP_SKB, ATTACH_EGRESS, program, sizeof program);
 }
