@@ -69,7 +69,7 @@ def _rules(column: int, capabilities: Collection[str]) -> Iterator[_Step]:
         if not any(name in capabilities for name in allowing):
             yield from _when(numbers[column], _EPERM)
     if "SYS_ADMIN" not in capabilities:
-        yield from _when(_CLONE[column], _LOAD_ARGUMENT, (_IF_ANY_BIT, 0, 1, _NEW_NAMESPACES), _EPERM, _ALLOW)
+        yield from _when(_CLONE[column], _LOAD_ARGUMENT, *_when_any_bit(_NEW_NAMESPACES, _EPERM), _ALLOW)
         # A filter cannot read its flags. With this error, C libraries fall back to clone.
         yield from _when(_CLONE3[column], _ENOSYS)
     yield from _when(_SOCKET[column], _LOAD_ARGUMENT, *_when(_AF_VSOCK, _EPERM), _ALLOW)
@@ -81,3 +81,8 @@ def _rules(column: int, capabilities: Collection[str]) -> Iterator[_Step]:
 def _when(value: int, *steps: _Step) -> tuple[_Step, ...]:
     """Run the steps, which end with a result, if the loaded word has this value."""
     return ((_IF_EQUAL, 0, len(steps), value), *steps)
+
+
+def _when_any_bit(bits: int, *steps: _Step) -> tuple[_Step, ...]:
+    """Like `_when`, if the loaded word has any of these bits."""
+    return ((_IF_ANY_BIT, 0, len(steps), bits), *steps)
