@@ -35,6 +35,7 @@ def limit(group: str, mbit: int) -> None:
 
 
 def _program(word_fd: int, cost: int, drop: int) -> list[bpf.Step]:
+    check, exceeded = bpf.Label("check"), bpf.Label("exceeded")
     # r1 holds the packet. A call returns in r0 and clobbers r1 to r5.
     return [
         (0xBF, 6, 1, 0, 0),  # r6 = packet
@@ -44,16 +45,18 @@ def _program(word_fd: int, cost: int, drop: int) -> list[bpf.Step]:
         (0x79, 8, 7, 0, 0),  # r8 = busy_until
         (0xBF, 2, 0, 0, 0),  # r2 = r0
         (0x17, 2, 0, 0, BURST_NS),  # r2 -= BURST_NS
-        (0x3D, 8, 2, 2, 0),  # if r8 < r2: the link was idle
+        (bpf.JUMP_IF_AT_LEAST_REGISTER, 8, 2, check, 0),  # if r8 < r2: the link was idle
         (0x7B, 7, 2, 0, 0),  # - busy_until = r2
         (0xBF, 8, 2, 0, 0),  # - r8 = r2
-        (0x2D, 8, 0, 6, 0),  # if r8 <= r0: the link is free
+        check,
+        (bpf.JUMP_IF_ABOVE_REGISTER, 8, 0, exceeded, 0),  # if r8 <= r0: the link is free
         (0x61, 1, 6, 0, 0),  # - r1 = the packet's length
         (0x27, 1, 0, 0, cost),  # - r1 *= cost
         (0x77, 1, 0, 0, _COST_SHIFT),  # - r1 >>= _COST_SHIFT
         (0xDB, 7, 1, 0, 0),  # - busy_until += r1, atomically
         (0xB7, 0, 0, 0, 1),  # - pass
         (0x95, 0, 0, 0, 0),
+        exceeded,
         (0xB7, 0, 0, 0, drop),
         (0x95, 0, 0, 0, 0),
     ]

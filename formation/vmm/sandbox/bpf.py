@@ -1,4 +1,4 @@
-"""Loads eBPF programs and attaches them to a cgroup; they are freed with the cgroup.
+"""Assembles BPF programs whose jumps name labels, and attaches eBPF programs to a cgroup; they are freed with the cgroup.
 
 The guard loads this module, so it imports only cheap standard modules. Sources: bpf(2); Linux, include/uapi/linux/bpf.h.
 """
@@ -8,7 +8,7 @@ import os
 import struct
 
 from formation.core.linux.architecture import host_architecture
-from formation.core.linux.syscalls import OwnedFd
+from formation.core.linux.syscalls import FilterProgram, OwnedFd
 
 _MAP_CREATE, _PROG_LOAD, _PROG_ATTACH, _PROG_DETACH, _PROG_GET_FD_BY_ID, _PROG_QUERY = 0, 5, 8, 9, 13, 16
 _MAP_LOOKUP, _MAP_NEXT_KEY, _MAP_GET_FD_BY_ID, _GET_INFO = 1, 4, 14, 15
@@ -18,8 +18,79 @@ _ALLOW_MULTI = 2
 # BPF_CGROUP_MAX_PROGS.
 _ATTACHED_COUNT_MAX = 64
 
-Step = tuple[int, int, int, int, int]
-"""struct bpf_insn: (opcode, destination register, source register, offset, immediate)."""
+# The opcodes of eBPF's jumps. These compare a register with the immediate, or with the source register.
+JUMP, JUMP_IF_EQUAL, JUMP_IF_UNEQUAL_32 = 0x05, 0x15, 0x56
+JUMP_IF_ABOVE_REGISTER, JUMP_IF_AT_LEAST_REGISTER = 0x2D, 0x3D
+# The offsets that a jump can hold.
+_OFFSETS, _CLASSIC_OFFSETS = range(-(2**15), 2**15), range(2**8)
+
+
+class Label:
+    """Marks the next instruction of a program. Labels are compared by identity, so each copy of a fragment can have its own."""
+
+    __slots__ = ("name",)
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+
+NEXT = Label("next")
+"""The instruction after a jump, in any program."""
+
+Step = tuple[int, int, int, int | Label, int] | Label
+"""A label, or a struct bpf_insn: (opcode, destination register, source register, offset or a jump's label, immediate)."""
+ClassicStep = tuple[int, int] | tuple[int, int, Label, Label] | Label
+"""A label, or an instruction of classic BPF: (opcode, operand), and for a jump its labels if true and if false."""
+
+
+def assemble(program: list[Step]) -> bytes:
+    """Return the instructions of an eBPF program. Raises `ValueError` for an unknown, duplicate or out-of-range label."""
+    positions = _locate_labels(program)
+    instructions = [step for step in program if not isinstance(step, Label)]
+    code = bytearray()
+    for position, (opcode, destination, source, operand, immediate) in enumerate(instructions):
+        offset = _jump_offset(operand, positions, position, _OFFSETS) if isinstance(operand, Label) else operand
+        code += struct.pack("<BBhI", opcode, source << 4 | destination, offset, immediate & 0xFFFF_FFFF)
+    return bytes(code)
+
+
+def assemble_classic(program: list[ClassicStep]) -> FilterProgram:
+    """Return a classic BPF program, as seccomp takes it. Raises as `assemble`."""
+    positions = _locate_labels(program)
+    instructions = [step for step in program if not isinstance(step, Label)]
+    code = []
+    for position, instruction in enumerate(instructions):
+        opcode, operand = instruction[:2]
+        labels = instruction[2:] or (NEXT, NEXT)
+        if_true, if_false = (_jump_offset(label, positions, position, _CLASSIC_OFFSETS) for label in labels)
+        code.append((opcode, if_true, if_false, operand))
+    return FilterProgram(*code)
+
+
+def _locate_labels(program: list[Step] | list[ClassicStep]) -> dict[Label, int]:
+    """Return the number of instructions before each label."""
+    positions: dict[Label, int] = {}
+    for index, step in enumerate(program):
+        if not isinstance(step, Label):
+            continue
+        if step in positions or step is NEXT:
+            raise ValueError(f"the BPF label {step.name!r} is defined twice")
+        positions[step] = index - len(positions)
+    if program and isinstance(program[-1], Label):
+        raise ValueError(f"the BPF label {program[-1].name!r} is after the last instruction")
+    return positions
+
+
+def _jump_offset(label: Label, positions: dict[Label, int], jump_position: int, allowed: range) -> int:
+    """The kernel counts an offset from the instruction after the jump."""
+    if label is NEXT:
+        return 0
+    if label not in positions:
+        raise ValueError(f"the BPF label {label.name!r} is unknown")
+    offset = positions[label] - (jump_position + 1)
+    if offset not in allowed:
+        raise ValueError(f"the BPF label {label.name!r} is out of range")
+    return offset
 
 
 def attach(group_fd: int, program: list[Step], *, kind: int, place: int) -> None:
@@ -32,7 +103,7 @@ def attach(group_fd: int, program: list[Step], *, kind: int, place: int) -> None
     Raises:
       OSError: the kernel lacks support, or this process lacks permission.
     """
-    code = b"".join(struct.pack("<BBhI", op, read << 4 | to, at, value & 0xFFFF_FFFF) for op, to, read, at, value in program)
+    code = assemble(program)
     steps, licence = ctypes.create_string_buffer(code, len(code)), ctypes.create_string_buffer(b"Apache-2.0")
     # prog_type, insn_cnt, insns, license, log_level, log_size, log_buf, kern_version, prog_flags, prog_name, prog_ifindex,
     # expected_attach_type.

@@ -49,22 +49,22 @@ _SOCK_CREATE = 2
 _CONNECT4, _CONNECT6, _SENDMSG4, _SENDMSG6, _RECVMSG4 = 10, 11, 14, 15, 19
 # Offsets in struct bpf_sock_addr; all values there are in network byte order.
 _IP4, _PORT = 4, 24
-_PASS = [(0xB7, 0, 0, 0, 1), (0x95, 0, 0, 0, 0)]
-_REFUSE = [(0xB7, 0, 0, 0, 0), (0x95, 0, 0, 0, 0)]
+_PASS: list[bpf.Step] = [(0xB7, 0, 0, 0, 1), (0x95, 0, 0, 0, 0)]
+_REFUSE: list[bpf.Step] = [(0xB7, 0, 0, 0, 0), (0x95, 0, 0, 0, 0)]
 """Fails the call with EPERM."""
 _ICMP, _TCP, _UDP = 1, 6, 17
-_READ_PLACE = [
+_READ_PLACE: list[bpf.Step] = [
     (0xBF, 9, 1, 0, 0),  # r9 = the context
     (0x61, 6, 1, _IP4, 0),  # r6 = the address
     (0xDC, 6, 0, 0, 32),  # - in host byte order
     (0x61, 7, 1, _PORT, 0),  # r7 = the port
     (0xDC, 7, 0, 0, 16),
 ]
-_READ_TIME = [(0x85, 0, 0, 0, 5), (0x77, 0, 0, 0, 30), (0xBF, 8, 0, 0, 0)]
+_READ_TIME: list[bpf.Step] = [(0x85, 0, 0, 0, 5), (0x77, 0, 0, 0, 30), (0xBF, 8, 0, 0, 0)]
 """r8 = bpf_ktime_get_ns() >> 30"""
-_READ_COOKIE = [(0xBF, 1, 9, 0, 0), (0x85, 0, 0, 0, 46)]
+_READ_COOKIE: list[bpf.Step] = [(0xBF, 1, 9, 0, 0), (0x85, 0, 0, 0, 46)]
 """r0 = bpf_get_socket_cookie(r9)"""
-_WRITE_ADDRESS = [(0xDC, 8, 0, 0, 32), (0x63, 9, 8, _IP4, 0)]
+_WRITE_ADDRESS: list[bpf.Step] = [(0xDC, 8, 0, 0, 32), (0x63, 9, 8, _IP4, 0)]
 """The call's address = r8"""
 
 
@@ -133,12 +133,14 @@ def _replace_program(group_fd: int, place: int, steps: list[bpf.Step]) -> None:
 
 
 def _only_for(server: tuple[int, int], steps: list[bpf.Step]) -> list[bpf.Step]:
-    return [(0x56, 6, 0, len(steps) + 1, server[0]), (0x56, 7, 0, len(steps), server[1]), *steps]  # if w6, w7 == server
+    other = bpf.Label("other server")
+    address, port = server
+    return [(bpf.JUMP_IF_UNEQUAL_32, 6, 0, other, address), (bpf.JUMP_IF_UNEQUAL_32, 7, 0, other, port), *steps, other]
 
 
 def _bind_low_port() -> list[bpf.Step]:
     """The attempts after a successful one have no effect."""
-    attempt = [
+    attempt: list[bpf.Step] = [
         (0x85, 0, 0, 0, 7),  # r0 = a random port, in network byte order
         (0x94, 0, 0, 0, LOW_PORT_COUNT),
         (0x04, 0, 0, 0, LOW_PORT_MIN),
@@ -155,10 +157,12 @@ def _bind_low_port() -> list[bpf.Step]:
 
 
 def _only_protocols(protocols: tuple[int, ...]) -> list[bpf.Step]:
+    allowed = bpf.Label("allowed")
     return [
         (0x61, 2, 1, 12, 0),  # r2 = the protocol, of struct bpf_sock
-        *((0x15, 2, 0, len(protocols) + 1 - index, protocol) for index, protocol in enumerate(protocols)),  # pass
+        *((bpf.JUMP_IF_EQUAL, 2, 0, allowed, protocol) for protocol in protocols),
         *_REFUSE,
+        allowed,
         *_PASS,
     ]
 
@@ -167,37 +171,15 @@ def _programs(
     rules: list[str], servers: FileServers, *, heard_fd: int, blocked_fd: int, flows_fd: int
 ) -> dict[int, list[bpf.Step]]:
     parsed = [tuple(map(int, rule.split("/"))) for rule in rules]
-    refuse = [*_READ_TIME, *_store(blocked_fd, key=6, value=8), *_REFUSE]
-    check = [
-        *_find_verdict(parsed),
-        (0x56, 8, 0, len(_PASS), PASS),  # if w8 == PASS
-        *_PASS,
-        (0x56, 8, 0, len(refuse), DENY),  # if w8 == DENY
-        *refuse,
-    ]
-    pass_if_heard = [
-        *_READ_TIME,
-        *_look_up(heard_fd, key=6),
-        (0x15, 0, 0, 2 + len(_PASS), 0),  # if there is an entry
-        (0x79, 0, 0, 0, 0),
-        (0x2D, 8, 0, len(_PASS), 0),  # and it has not expired
-        *_PASS,
-    ]
-    note_heard = [*_READ_TIME, (0x07, 8, 0, 0, HEARD_S), *_store(heard_fd, key=6, value=8)]
+    check = [*_find_verdict(parsed), *_apply_verdict(blocked_fd)]
+    note_heard: list[bpf.Step] = [*_READ_TIME, (0x07, 8, 0, 0, HEARD_S), *_store(heard_fd, key=6, value=8)]
     note_flow = [*_READ_COOKIE, *_store(flows_fd, key=0, value=6)]
-    restore = [
-        *_READ_COOKIE,
-        *_look_up(flows_fd, key=0),
-        (0x15, 0, 0, 1 + len(_WRITE_ADDRESS), 0),  # if there is an entry
-        (0x79, 8, 0, 0, 0),  # r8 = the address that the socket has sent to
-        *_WRITE_ADDRESS,
-    ]
     targets = sorted({verdict for *_, verdict in parsed} - {DENY, PASS})
-    restore_sender = [step for target in targets for step in ((0x56, 6, 0, len(restore), target), *restore)]
+    restore_sender = [step for target in targets for step in _restore_sender(target, flows_fd=flows_fd)]
     bind = [step for server, is_nfs in servers.items() if is_nfs for step in _only_for(server, [*_bind_low_port(), *_PASS])]
     return {
         _CONNECT4: [*_READ_PLACE, *bind, *check, *_WRITE_ADDRESS, *_PASS],
-        _SENDMSG4: [*_READ_PLACE, *pass_if_heard, *check, *note_flow, *_WRITE_ADDRESS, *_PASS],
+        _SENDMSG4: [*_READ_PLACE, *_pass_if_heard(heard_fd), *check, *note_flow, *_WRITE_ADDRESS, *_PASS],
         _RECVMSG4: [*_READ_PLACE, *note_heard, *restore_sender, *_PASS],
         _CONNECT6: _REFUSE,
         _SENDMSG6: _REFUSE,
@@ -206,14 +188,58 @@ def _programs(
 
 def _find_verdict(rules: list[tuple[int, ...]]) -> list[bpf.Step]:
     """Return the instructions that put the verdict of the first matching rule into r8."""
-    steps: list[bpf.Step] = [(0xB4, 8, 0, 0, PASS)]
-    for address, mask, port, verdict in reversed(rules):
-        rest = [(0xB4, 8, 0, 0, verdict), (0x05, 0, 0, len(steps), 0)]  # w8 = verdict; skip the other rules
+    found = bpf.Label("found")
+    steps: list[bpf.Step] = []
+    for address, mask, port, verdict in rules:
+        next_rule = bpf.Label("next rule")
+        steps += [(0xBC, 2, 6, 0, 0), (0x54, 2, 0, 0, mask)]  # w2 = w6 & mask
+        steps.append((bpf.JUMP_IF_UNEQUAL_32, 2, 0, next_rule, address))
         if port:
-            rest = [(0x56, 7, 0, len(rest), port), *rest]  # if w7 != port: next rule
-        # if w6 & mask != address: next rule
-        steps[:0] = [(0xBC, 2, 6, 0, 0), (0x54, 2, 0, 0, mask), (0x56, 2, 0, len(rest), address), *rest]
-    return steps
+            steps.append((bpf.JUMP_IF_UNEQUAL_32, 7, 0, next_rule, port))
+        steps += [(0xB4, 8, 0, 0, verdict), (bpf.JUMP, 0, 0, found, 0), next_rule]  # w8 = verdict
+    return [*steps, (0xB4, 8, 0, 0, PASS), found]
+
+
+def _apply_verdict(blocked_fd: int) -> list[bpf.Step]:
+    """Return the instructions that pass or deny a call by the verdict in r8. Only a redirected call gets past them."""
+    not_passed, redirected = bpf.Label("not passed"), bpf.Label("redirected")
+    return [
+        (bpf.JUMP_IF_UNEQUAL_32, 8, 0, not_passed, PASS),
+        *_PASS,
+        not_passed,
+        (bpf.JUMP_IF_UNEQUAL_32, 8, 0, redirected, DENY),
+        *_READ_TIME,
+        *_store(blocked_fd, key=6, value=8),
+        *_REFUSE,
+        redirected,
+    ]
+
+
+def _pass_if_heard(heard_fd: int) -> list[bpf.Step]:
+    not_heard = bpf.Label("not heard")
+    return [
+        *_READ_TIME,
+        *_look_up(heard_fd, key=6),
+        (bpf.JUMP_IF_EQUAL, 0, 0, not_heard, 0),  # if there is an entry
+        (0x79, 0, 0, 0, 0),
+        (bpf.JUMP_IF_ABOVE_REGISTER, 8, 0, not_heard, 0),  # and it has not expired
+        *_PASS,
+        not_heard,
+    ]
+
+
+def _restore_sender(target: int, *, flows_fd: int) -> list[bpf.Step]:
+    """Return the instructions that give a reply from a redirection's target the address that the socket has sent to."""
+    done = bpf.Label("done")
+    return [
+        (bpf.JUMP_IF_UNEQUAL_32, 6, 0, done, target),
+        *_READ_COOKIE,
+        *_look_up(flows_fd, key=0),
+        (bpf.JUMP_IF_EQUAL, 0, 0, done, 0),  # if there is an entry
+        (0x79, 8, 0, 0, 0),  # r8 = that address
+        *_WRITE_ADDRESS,
+        done,
+    ]
 
 
 def _look_up(map_fd: int, *, key: int) -> list[bpf.Step]:

@@ -25,8 +25,8 @@ import struct
 import time
 
 from formation.core.linux.architecture import NATIVE
-from formation.core.linux.syscalls import FilterProgram, OwnedFd, die_with_parent, libc, pidfd_getfd, pidfd_open, syscall
-from formation.vmm.sandbox import cgroup, egress
+from formation.core.linux.syscalls import OwnedFd, die_with_parent, libc, pidfd_getfd, pidfd_open, syscall
+from formation.vmm.sandbox import bpf, cgroup, egress
 from formation.vmm.sandbox.egress import DENY, HEARD_COUNT_MAX, HEARD_S, PASS
 
 _SYS_SECCOMP, _SYS_CONNECT, _SYS_SENDTO, _SYS_RECVFROM = (
@@ -40,17 +40,24 @@ _NOTIFICATION, _RESPONSE = struct.Struct("=QI4xi12x6Q"), struct.Struct("=QqiI")
 _ADDRESS = struct.Struct("=HHI")
 _ADDRESS_SIZE_BYTES, _DATAGRAM_SIZE_MAX_BYTES = 16, 65535
 _PEEK = socket.MSG_PEEK | socket.MSG_DONTWAIT
-_FILTER = FilterProgram(
-    (0x20, 0, 0, 0),  # A = the call's number
-    (0x15, 6, 0, _SYS_CONNECT),
-    (0x15, 1, 0, _SYS_SENDTO),
-    (0x15, 0, 5, _SYS_RECVFROM),
-    (0x20, 0, 0, 48),  # A = each half of the fifth argument, which is null for `send` and `recv`
-    (0x15, 0, 2, 0),
-    (0x20, 0, 0, 52),
-    (0x15, 1, 0, 0),
-    (0x06, 0, 0, 0x7FC0_0000),  # notify the supervisor
-    (0x06, 0, 0, 0x7FFF_0000),  # allow
+_LOAD, _IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
+_CHECK_ADDRESS, _NOTIFY, _ALLOW = bpf.Label("check address"), bpf.Label("notify"), bpf.Label("allow")
+_FILTER = bpf.assemble_classic(
+    [
+        (_LOAD, 0),  # the call's number
+        (_IF_EQUAL, _SYS_CONNECT, _NOTIFY, bpf.NEXT),
+        (_IF_EQUAL, _SYS_SENDTO, _CHECK_ADDRESS, bpf.NEXT),
+        (_IF_EQUAL, _SYS_RECVFROM, _CHECK_ADDRESS, _ALLOW),
+        _CHECK_ADDRESS,
+        (_LOAD, 48),  # each half of the fifth argument, which is null for `send` and `recv`
+        (_IF_EQUAL, 0, bpf.NEXT, _NOTIFY),
+        (_LOAD, 52),
+        (_IF_EQUAL, 0, _ALLOW, _NOTIFY),
+        _NOTIFY,
+        (_RETURN, 0x7FC0_0000),
+        _ALLOW,
+        (_RETURN, 0x7FFF_0000),
+    ]
 )
 
 Endpoint = tuple[int, int]

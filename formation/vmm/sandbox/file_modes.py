@@ -14,8 +14,8 @@ import os
 import struct
 
 from formation.core.linux.architecture import NATIVE
-from formation.core.linux.syscalls import FilterProgram, OwnedFd, install_seccomp, syscall
-from formation.vmm.sandbox import mounts
+from formation.core.linux.syscalls import OwnedFd, install_seccomp, syscall
+from formation.vmm.sandbox import bpf, mounts
 
 _CALLS = NATIVE.calls
 _SET_MODE_FILTER, _NEW_LISTENER = 1, 8
@@ -47,29 +47,48 @@ _OWN_CALL = 0x5359_4E43
 
 def restrict() -> int:
     """Filter this process and its descendants, and return the descriptor for `answer`. Raises `OSError`."""
-    steps = [(_LOAD, 0, 0, 0)]
+    steps: list[bpf.ClassicStep] = [(_LOAD, 0)]
     for name, number in _CALLS.items():
         if name in _RESULTS:
-            steps += [(_IF_EQUAL, 0, 1, number), (_RETURN, 0, 0, _FAIL | _RESULTS[name])]
+            steps += _for_call(number, [(_RETURN, _FAIL | _RESULTS[name])])
         elif name == "syncfs":
-            steps += [(_IF_EQUAL, 0, 4, number), (_LOAD, 0, 0, 16 + 8), (_IF_EQUAL, 1, 0, _OWN_CALL)]
-            steps += [(_RETURN, 0, 0, _NOTIFY), (_RETURN, 0, 0, _ALLOW)]
+            steps += _for_call(number, _notify_unless_own())
         elif name in _MODES:
             index, bits, action = _MODES[name]
-            steps += [(_IF_EQUAL, 0, 4, number), (_LOAD, 0, 0, 16 + 8 * index), (_IF_ANY, 0, 1, bits)]
-            steps += [(_RETURN, 0, 0, action), (_RETURN, 0, 0, _ALLOW)]
-    program = FilterProgram(*steps, (_RETURN, 0, 0, _ALLOW))
+            steps += _for_call(number, _check_mode(index, bits=bits, action=action))
+    program = bpf.assemble_classic([*steps, (_RETURN, _ALLOW)])
     return syscall(_CALLS["seccomp"], _SET_MODE_FILTER, _NEW_LISTENER, ctypes.byref(program), "seccomp")
 
 
 def skip_set_id_by_path() -> None:
     """Let a `chmod` by path that would set either bit succeed without an effect. Raises `OSError`."""
-    steps = [(_LOAD, 0, 0, 0)]
+    steps: list[bpf.ClassicStep] = [(_LOAD, 0)]
     for name, index in (("chmod", 1), ("fchmodat", 2), ("fchmodat2", 2)):
         if name in _CALLS:
-            steps += [(_IF_EQUAL, 0, 4, _CALLS[name]), (_LOAD, 0, 0, 16 + 8 * index), (_IF_ANY, 0, 1, _SET_ID)]
-            steps += [(_RETURN, 0, 0, _FAIL), (_RETURN, 0, 0, _ALLOW)]
-    install_seccomp(FilterProgram(*steps, (_RETURN, 0, 0, _ALLOW)))
+            steps += _for_call(_CALLS[name], _check_mode(index, bits=_SET_ID, action=_FAIL))
+    install_seccomp(bpf.assemble_classic([*steps, (_RETURN, _ALLOW)]))
+
+
+def _for_call(number: int, steps: list[bpf.ClassicStep]) -> list[bpf.ClassicStep]:
+    """Run the steps, which end with a result, if the loaded call has this number."""
+    other = bpf.Label("other call")
+    return [(_IF_EQUAL, number, bpf.NEXT, other), *steps, other]
+
+
+def _check_mode(index: int, *, bits: int, action: int) -> list[bpf.ClassicStep]:
+    """End with the action if the argument at `index` has any of the bits, and otherwise allow the call."""
+    allow = bpf.Label("allow")
+    return [_load_argument(index), (_IF_ANY, bits, bpf.NEXT, allow), (_RETURN, action), allow, (_RETURN, _ALLOW)]
+
+
+def _notify_unless_own() -> list[bpf.ClassicStep]:
+    allow = bpf.Label("allow")
+    return [_load_argument(1), (_IF_EQUAL, _OWN_CALL, allow, bpf.NEXT), (_RETURN, _NOTIFY), allow, (_RETURN, _ALLOW)]
+
+
+def _load_argument(index: int) -> bpf.ClassicStep:
+    """Load the lower half of an argument from struct seccomp_data."""
+    return (_LOAD, 16 + 8 * index)
 
 
 def answer(listener_fd: int, folder: str) -> None:
