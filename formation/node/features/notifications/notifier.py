@@ -17,9 +17,9 @@ from formation.core.codec import decode, encode, sha256
 from formation.core.errors import ConflictError, DecodeError, NotFoundError, UsageError
 from formation.core.ids import NodeId
 from formation.node.features.notifications.notices import Notice, Reporter, compose
-from formation.node.features.notifications.sender import Call, send
 from formation.node.owner.links import dashboard_address
 from formation.node.owner.problem import NEWS, QUIET_S_MIN, Problem, Problems
+from formation.node.owner.sender import Call, send
 from formation.node.owner.settings import OwnerSettings
 from formation.supervision import supervise
 

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 import trio
 
-from formation.node.features.notifications.sender import Call, send
+from formation.node.owner.sender import Call, send
 from tests.unit.node.http.test_remote_api import authoritys_certificate
 
 pytestmark = pytest.mark.slow

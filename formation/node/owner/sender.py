@@ -25,7 +25,7 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
 
 async def send(call: Call) -> str:
     """Return why the call failed, without any part of its URL; empty on success. The worker limits its own time."""
-    command = (sys.executable, "-P", "-m", "formation.node.features.notifications.send_worker")
+    command = (sys.executable, "-P", "-m", "formation.node.owner.send_worker")
     try:
         done = await trio.run_process(
             command, stdin=msgspec.json.encode(call), capture_stdout=True, stderr=subprocess.DEVNULL, check=False
