@@ -89,7 +89,7 @@ async def test_linux_boots_on_the_newest_qemu_and_keeps_its_memory_across_releas
             vm = await arrival.take()
             await newest.remove_vm(VM)
             await until(vm, probe, expected)
-            # The newest release rejects the virtio queues of this one, as docs/reference/hypervisors.md says.
+            # The newest release rejects the virtio queues of this one, as docs/reference/install.md says.
             restoring = host if host.capabilities.version.startswith("10.0.") else newest
 
             await ask(vm, "date -s @1000000000")
