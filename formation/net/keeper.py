@@ -1,6 +1,8 @@
 """The former path of `formation.net.host.netns_helper`. A node of release 0.1.0 that is being upgraded still starts it."""
 
-import runpy
+import sys
+
+from formation.net.host.netns_helper import main
 
 if __name__ == "__main__":
-    runpy.run_module("formation.net.host.netns_helper", run_name="__main__")
+    main(sys.argv[1])

@@ -15,6 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from formation.cli.framework.index import CONTENTS
+
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "formation"
 MODULES = {str(path.relative_to(PACKAGE).with_suffix("")): path for path in sorted(PACKAGE.rglob("*.py"))}
@@ -179,6 +181,10 @@ VIOLATIONS = [
     ("node/features/sleep", "node.features.volumes", "Features do not import each other"),
     ("node/queries/local", "vmm.plan", "What features share depends on none of them"),
     ("vmm/plan", "vmm.service", "Layers of formation.vmm"),
+    ("apps/planning/steps", "apps.engine.turn", "Layers of formation.apps"),
+    ("apps/engine/turn", "state.log.op", "Apps reach a node through its API"),
+    ("apps/updates/run", "apps.deploy.sources", "A node loads nothing that needs the owner's machine"),
+    ("vmm/plan", "client.node", "A node's services depend on no client"),
 ]
 
 
@@ -194,6 +200,41 @@ def test_each_import_contract_can_fail(module: str, imported: str, contract: str
     result = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
     assert result.returncode == 1, result.stdout + result.stderr
     assert f"{contract} BROKEN" in result.stdout
+
+
+def hidden_dependencies(module: str, source: str) -> set[str]:
+    """Return the modules that a source names in a string, where no contract sees them. A worker beside it is allowed."""
+    tree, found = ast.parse(source), set()
+    docstrings = {node.value for node in ast.walk(tree) if isinstance(node, ast.Expr)}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in docstrings:
+            for dotted in re.findall(r"(?:^|import |from )formation\.([\w.]+)", node.value):
+                path = dotted.replace(".", "/")
+                is_module = path in MODULES or f"{path}/__init__" in MODULES
+                if is_module and path.rpartition("/")[0] != module.rpartition("/")[0]:
+                    found.add(dotted)
+    return found
+
+
+def test_no_dependency_hides_in_a_string() -> None:
+    suspects = sources_matching(r"[\"' ]formation\.[a-z]")
+    found = {module: names for module, source in suspects if (names := hidden_dependencies(module, source))}
+    # These name the client's logger, and the entry point in the program that the Debian package installs.
+    assert found == {"client/backups/api": {"client"}, "client/vms/handle": {"client"}, "packaging/deb": {"cli.main"}}
+
+
+def test_only_the_table_of_commands_imports_by_a_computed_name() -> None:
+    """`cli.app` is above all commands but `help`, and `deferred_imports` loads other projects' modules."""
+    importing = [name for name, _ in sources_matching(r"import_module\(|resolve_name\(|run_module\(|__import__\(")]
+    assert importing == ["cli/app", "cli/node/deferred_imports"]
+    assert {f"cli/{name.replace('.', '/')}" for entry in CONTENTS.values() for name in entry.modules} <= set(MODULES)
+
+
+@pytest.mark.parametrize(
+    "line", ['run("-m", "formation.cli.dashboard.worker")', 'load("formation.apps.updates.run:run_update")']
+)
+def test_the_check_of_strings_can_fail(line: str) -> None:
+    assert hidden_dependencies("node/run", line)
 
 
 def kept_views(source: str) -> list[int]:

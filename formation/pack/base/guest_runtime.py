@@ -20,6 +20,7 @@ from formation.core.errors import DecodeError, HostError
 from formation.core.files.atomic_write import replace_durably
 from formation.core.linux.architecture import NATIVE, Architecture
 from formation.core.units import MIB
+from formation.pack import guest
 from formation.pack.base.agent_binary import AGENT_SOURCES, agent_key, compile_agent, find_compiler
 from formation.pack.fs.cpio import CpioEntry, read_cpio, regular_file, write_cpio
 from formation.pack.store.caches import cache_of
@@ -38,7 +39,7 @@ log = structlog.get_logger(__name__)
 
 def guest_file(name: str) -> bytes:
     """The content of a file in `pack/guest`."""
-    return resources.files("formation.pack.guest").joinpath(name).read_bytes()
+    return resources.files(guest).joinpath(name).read_bytes()
 
 
 def agent_sources() -> dict[str, bytes]:

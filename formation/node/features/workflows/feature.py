@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from pkgutil import resolve_name
 
 from formation.apps.engine.turn import Turn
 from formation.node.feature import Feature
@@ -14,22 +13,13 @@ from formation.node.queries.local import LocalNode
 from formation.node.queries.updates import update_problems
 from formation.supervision import Task
 
-# Each is imported in its first turn, because the planner takes time and memory that many nodes never need.
-HANDLERS = {
-    "clone": "formation.apps.clones.creation:run_clone",
-    "expiry": "formation.apps.clones.removal:run_expiry",
-    "release": "formation.apps.engine.rollout:run_release",
-    "removal": "formation.apps.engine.removal:run_removal",
-    "restore": "formation.apps.backups.workflow:run_restore",
-    "drill": "formation.apps.drills.workflow:run_drills",
-    "update": "formation.apps.updates.run:run_update",
-}
+KINDS = ("clone", "drill", "expiry", "release", "removal", "restore", "update")
 
 
 def workflows_feature(local: LocalNode, runner: WorkflowRunner) -> Feature:
     """Declare the feature."""
-    for kind, name in HANDLERS.items():
-        runner.register(kind, partial(_handle, name))
+    for kind in KINDS:
+        runner.register(kind, partial(_handle, kind))
     return Feature(
         name="workflows",
         tasks=[Task("workflows", runner.run)],
@@ -43,5 +33,35 @@ def workflows_feature(local: LocalNode, runner: WorkflowRunner) -> Feature:
     )
 
 
-def _handle(name: str, turn: Turn) -> object:
-    return resolve_name(name)(turn)
+def _handle(kind: str, turn: Turn) -> object:
+    """Carry out a turn. Its handler is imported only now, because the planner takes memory that many nodes never need."""
+    match kind:
+        case "clone":
+            from formation.apps.clones.creation import run_clone
+
+            return run_clone(turn)
+        case "drill":
+            from formation.apps.drills.workflow import run_drills
+
+            return run_drills(turn)
+        case "expiry":
+            from formation.apps.clones.removal import run_expiry
+
+            return run_expiry(turn)
+        case "release":
+            from formation.apps.engine.rollout import run_release
+
+            return run_release(turn)
+        case "removal":
+            from formation.apps.engine.removal import run_removal
+
+            return run_removal(turn)
+        case "restore":
+            from formation.apps.backups.workflow import run_restore
+
+            return run_restore(turn)
+        case "update":
+            from formation.apps.updates.run import run_update
+
+            return run_update(turn)
+    raise AssertionError(f"no handler for {kind}")
