@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -243,3 +244,12 @@ def test_response_is_framed_as_status_length_and_payload() -> None:
     assert encode_response(b"xyz").hex() == "00" + "00000003" + b"xyz".hex()
     error = ConflictError("it exists", hint="choose another name")
     assert encode_error(error).hex() == "01" + f"{len(FAILURE):08x}" + FAILURE.hex()
+
+
+def test_the_schemas_describe_every_protocol() -> None:
+    root = Path(__file__).parents[2]
+    sources = "".join(path.read_text() for path in root.glob("formation/**/*.py"))
+    schemas = "".join(path.read_text() for path in root.glob("schemas/*.cddl"))
+    protocols = set(re.findall(r'"(/formation/[a-z-]+/)[0-9]+"', sources))
+    assert "/formation/join/" in protocols
+    assert {name for name in protocols if name not in schemas} == set()
