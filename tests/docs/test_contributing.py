@@ -27,6 +27,19 @@ def test_the_layer_table_names_every_package() -> None:
     assert sorted(re.findall(r"(?m)^\| `(\w+)` ", table)) == sorted(packages)
 
 
+def test_the_feature_table_has_each_directory_and_one_for_a_layer() -> None:
+    page = (ROOT / "docs/internals/contributing.md").read_text()
+    rows = page.partition("| feature | subject | directories |\n|---|---|---|\n")[2].partition("\n\n")[0].splitlines()
+    assert len(rows) > 20
+    for row in rows:
+        _, name, _, listed, _ = (cell.strip(" `") for cell in row.split("|"))
+        found = [path.parent.relative_to(ROOT / "formation") for path in ROOT.glob(f"formation/*/**/{name}/__init__.py")]
+        # It has only `cloud.apps` and released paths.
+        found = [path for path in found if not path.is_relative_to("client/apps")]
+        assert listed.split("`, `") == sorted(map(str, found)), name
+        assert len({path.parts[0] for path in found}) == len(found), name
+
+
 def test_the_first_change_works(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
     """The example runs in the namespace of the module that the page names."""
     names: dict[str, Any] = vars(inspect) | {"group": new_group("Stands in for the real one, which stays as it is.")}

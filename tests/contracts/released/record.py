@@ -30,6 +30,7 @@ PUBLIC_MODULES = [
 ]
 # The reference of 0.4.0 tells users to import these from modules that are otherwise internal.
 DOCUMENTED = [
+    ("formation.core.model.workload.job", "JobSpec"),
     ("formation.core.model.workload.update_policy", "UpdatePolicy"),
     ("formation.client.vms.maintenance", "opened"),
 ]
