@@ -92,7 +92,8 @@ def test_the_check_of_commands_can_fail(text: str, expected: str) -> None:
 def test_index_lists_every_page() -> None:
     named = set(_LINK.findall((ROOT / "docs" / "README.md").read_text()))
     pages = {str(path.relative_to(ROOT / "docs")) for path in documents() if path.is_relative_to(ROOT / "docs")}
-    assert pages - named == {"README.md"}
+    # The other two only lead from an address that a release prints to its section.
+    assert pages - named == {"README.md", "reference/lan.md", "reference/repair.md"}
 
 
 def test_the_check_of_links_can_fail() -> None:
