@@ -270,6 +270,11 @@ class AppPlan:
         return [*self.plan.notes, *notes, *self.cautions]
 
 
+def loss_questions(plan: Plan) -> tuple[str, ...]:
+    """Return a question for each thing that a plan would delete."""
+    return tuple(f"this would delete {loss}" for loss in plan.losses)
+
+
 def _port_text(port: PortMap) -> str:
     return f"{port.host_port or 'any'}:{port.guest_port}/{port.transport}"
 

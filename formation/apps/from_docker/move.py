@@ -20,8 +20,9 @@ from dataclasses import dataclass, replace
 
 from msgspec import structs
 
+from formation.apps.deploy.apply_plan import apply_plan, made_ready
 from formation.apps.deploy.data.move_record import FormerContainer, MoveRecord, read_move, write_move
-from formation.apps.deploy.operations import apply_plan, made_ready, plan_files
+from formation.apps.deploy.plan_files import plan_files
 from formation.apps.deploy.proposal import AppPlan
 from formation.apps.deploy.removal import prepare_removal, remove
 from formation.apps.engine.deployer import SupersededError

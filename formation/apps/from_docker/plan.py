@@ -9,7 +9,7 @@ from pathlib import Path
 
 from formation.apps.deploy.data.move_record import MoveRecord, has_started, read_move
 from formation.apps.deploy.data.request import Request
-from formation.apps.deploy.operations import plan_files
+from formation.apps.deploy.plan_files import plan_files
 from formation.apps.deploy.proposal import AppPlan
 from formation.apps.engine.session import AppSession
 from formation.apps.from_docker.containers import Containers, has_lasting_restart

@@ -150,7 +150,7 @@ class Apps:
           options: the other arguments of `load`.
         """
         from formation.apps.deploy.data.request import Request
-        from formation.apps.deploy.operations import plan_files
+        from formation.apps.deploy.plan_files import plan_files
         from formation.compose.definition import AppDefinition
         from formation.compose.mapping import file_server
 
@@ -175,7 +175,7 @@ class Apps:
 
     def plan_rollback(self, name: str, *, to: int | None = None) -> AppPlan:
         """Plan the return to a release: by default the newest that was applied and differs from the current one."""
-        from formation.apps.deploy.operations import plan_rollback
+        from formation.apps.deploy.plan_rollback import plan_rollback
 
         self._refuse_clone(name, "rolled back")
         return plan_rollback(self._session(name), to)
@@ -211,7 +211,7 @@ class Apps:
           ConflictError: the plan has problems, or someone else has deployed the app since it was made.
           FormationError: a service or a backup failed. The message has the cause, and says whether the release was reverted.
         """
-        from formation.apps.deploy.operations import apply_plan, rehearse_plan
+        from formation.apps.deploy.apply_plan import apply_plan, rehearse_plan
         from formation.apps.updates.control import apply_policy
         from formation.client.images.staged import StagedImages
 
@@ -236,7 +236,7 @@ class Apps:
           ConflictError: it was not rehearsed, because there is no room, or the app does not start sealed.
           FormationError: it failed. The message has the cause.
         """
-        from formation.apps.deploy.operations import rehearse_plan
+        from formation.apps.deploy.apply_plan import rehearse_plan
 
         session = self._session(plan.name)
         rehearse_plan(session, plan.unconfirmed(), yes=False, is_dry_run=True, timeout_s=timeout_s, on_progress=on_progress)

@@ -11,8 +11,7 @@ from msgspec.structs import replace
 from formation.apps.deploy.copied import add_layer, prepare_copied
 from formation.apps.deploy.data.history import has_run
 from formation.apps.deploy.data.sharing import sharing_questions
-from formation.apps.deploy.operations import loss_questions
-from formation.apps.deploy.proposal import AppPlan
+from formation.apps.deploy.proposal import AppPlan, loss_questions
 from formation.apps.deploy.sources import Sources
 from formation.apps.engine.heartbeat import left_stopped
 from formation.apps.engine.placement import plan_with_placement
