@@ -1,38 +1,26 @@
-"""Plans the deployment of an app's files."""
+"""Plans the deployment of an app's files. Nothing is changed.
+
+`draft` has the phases of one attempt, and `review` completes its result. This file chooses among whole plans, in two steps:
+1. Paths that other projects mount too become host folders. If that fails, the app gets its own copies.
+2. If the app has a problem with its placement, its new services get their own VMs. If that fails too, the first draft stays.
+"""
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import partial
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from formation.apps.access.plan import needs_of_files, plan_access
-from formation.apps.deploy.data.common_paths import common_path_notes, common_paths, find_other_uses
-from formation.apps.deploy.data.history import as_deployed
-from formation.apps.deploy.data.move_record import unfinished_move_questions
-from formation.apps.deploy.data.orphans import orphan_questions
-from formation.apps.deploy.data.outside_paths import outside_file_questions, plan_outside_paths
-from formation.apps.deploy.data.renaming import find_renaming, release_origin
-from formation.apps.deploy.data.request import Request, wanted_by
-from formation.apps.deploy.data.shared_databases import lone_database_notes, shared_database_notes
-from formation.apps.deploy.docker_api import proxy_notes, updater_questions
-from formation.apps.deploy.folders.kinds import plan_kinds
-from formation.apps.deploy.folders.plan import FolderPlan, plan_folders, replaceable_folders
-from formation.apps.deploy.network.networks import plan_networks
-from formation.apps.deploy.network.ports import port_notes
-from formation.apps.deploy.network.trusted_ranges import private_rule_notes, trusted_range_notes
-from formation.apps.deploy.network.visitors import forwarding_vm_notes
-from formation.apps.deploy.proposal import AppPlan, loss_questions
-from formation.apps.deploy.sources import Sources, WhilePulling
-from formation.apps.engine.placement import plan_with_placement
-from formation.apps.engine.progress import Reporter
-from formation.apps.engine.records import list_apps
+from formation.apps.deploy.data.common_paths import common_paths, find_other_uses
+from formation.apps.deploy.data.renaming import release_origin
+from formation.apps.deploy.data.request import Request
+from formation.apps.deploy.draft import ATTEMPT_COUNT_MAX, Attempt, Draft, Inputs, make_draft, new_attempt
+from formation.apps.deploy.plan_parts import Fallback
+from formation.apps.deploy.proposal import AppPlan
+from formation.apps.deploy.review import review_draft
+from formation.apps.deploy.sources import Sources
 from formation.apps.engine.session import AppSession
-from formation.apps.planning import targets
 from formation.apps.planning.obstacles import unbound_services
-from formation.apps.updates.control import plan_policy
 from formation.client.images.session import ImageSession
 from formation.client.vms.updates import nodes_without_trials
 from formation.compose.definition import AppDefinition
@@ -40,170 +28,105 @@ from formation.core.app import refuse_clone
 from formation.core.errors import ConflictError, UsageError
 
 
+@dataclass(frozen=True, slots=True)
+class _Project:
+    """The connection and the loaded files, which a plan keeps as its `FilePlanner`."""
+
+    session: AppSession
+    images: ImageSession
+    app: AppDefinition
+
+    def plan(self, request: Request, earlier: Sources | None = None) -> AppPlan:
+        """Plan the files for the app as it is now."""
+        return plan_files(self.session, self.images, self.app, request, earlier)
+
+
 def plan_files(
     session: AppSession, images: ImageSession, app: AppDefinition, request: Request, earlier: Sources | None = None
 ) -> AppPlan:
     """Plan the deployment of an app's files. `earlier` has the images that a first plan has made."""
+    _check_is_deployable(session, app)
+    inputs = _read_cluster(session, images, app)
+    attempt = new_attempt(inputs, request, earlier)
+    attempt, common = _compare_with_other_projects(inputs, attempt)
+    if common:
+        return _plan_with_common_paths(inputs, attempt.request, common)
+    return _plan_attempt(inputs, attempt)
+
+
+def _check_is_deployable(session: AppSession, app: AppDefinition) -> None:
+    """Raise if the app has no services, or a node is too old for apps."""
     if not (app.services or app.inactive_services):
         raise UsageError(f"{app.name} has only an updater, so there is nothing to deploy", hint="formation app updates --help")
     if old := nodes_without_trials(session.nodes()):
         raise ConflictError(f"apps need version 0.2.0 on every node, but {', '.join(old)} has an older one", hint="upgrade it")
-    observed, origin = session.observe(app), release_origin(app)
+
+
+def _read_cluster(session: AppSession, images: ImageSession, app: AppDefinition) -> Inputs:
+    """Read the state from which all attempts start. Raises if the deployed app is a clone."""
+    observed = session.observe(app)
+    origin = release_origin(app)
     refuse_clone(observed.app, "deployed from files")
-    loaded, app = (
-        app,
-        as_deployed(app, observed, unoffered=request.unoffered, common=request.common, obstacles=request.obstacles),
-    )
-    if request.other_uses is None and request.files_only is None:
-        others = tuple(find_other_uses(session, app, observed))
-        request = dataclasses.replace(request, other_uses=others)
-        # Over SSH, the node's paths are not those that were compared.
-        if not session.api.ssh and (common := common_paths(app, observed, others)):
-            return _plan_with_common(partial(plan_files, session, images, loaded), request, common)
-
-    def with_volumes_for(paths: frozenset[Path]) -> AppPlan:
-        return plan_files(session, images, loaded, dataclasses.replace(request, unoffered=request.unoffered | paths))
-
-    folders = plan_folders(session, app, observed)
-    if is_files_only := request.files_only is not None:
-        folders = FolderPlan(app=folders.app)
-    if refused := replaceable_folders(session, loaded, observed, folders.refused - request.unoffered):
-        return with_volumes_for(refused)
-    kinds = plan_kinds(
-        session, folders.app, observed, request.other_uses or (), may_ask=not (request.declines_mirror or is_files_only)
-    )
-    folders, request = dataclasses.replace(folders, kinds=kinds), dataclasses.replace(request, has_mirror=kinds.has_mirror)
-    optional = replaceable_folders(session, loaded, observed, (each.source for each in folders.offers))
-    app, notes = (
-        folders.app,
-        [
-            *folders.notes,
-            *(() if is_files_only else kinds.notes),
-            *(each.message for each in app.warnings if each not in loaded.warnings),
-        ],
-    )
-    notes += [f"{path} is empty, so without a terminal or --yes it becomes a volume instead" for path in sorted(optional)]
-    notes += [f"{path} is empty and not offered as a host folder, so it becomes a volume" for path in sorted(request.unoffered)]
-    notes += common_path_notes(app, request.other_uses or (), request.common)
-    notes += shared_database_notes(app, observed, request.other_uses or (), is_local=not session.api.ssh)
-    notes += lone_database_notes(app)
-    app, outside_paths = plan_outside_paths(app, observed, session.signer.key)
-    notes += [f"this gives the app the content of {path}, which is outside its project" for path in outside_paths]
-    networks = plan_networks(app, observed)
-    observed, notes = networks.applied_to(observed), [*notes, *networks.notes]
-    notes += proxy_notes(app, observed)
-    if app.is_selection and not request.may_remove_all:
-        app = targets.with_orphans_untouched(app, observed)
-    sources = Sources(
-        session,
-        images,
-        app,
-        observed,
-        build=request.build,
-        pull=request.pull,
-        keeps_images=is_files_only,
-        earlier=earlier,
-        local_images=request.local_images,
-    )
-    if is_files_only:
-        sources.by_service = {name: each for name, each in sources.by_service.items() if not each.work}
-
-    def with_own_vms(found: Mapping[str, str]) -> AppPlan | None:
-        if not found:
-            return None
-        if repeated := found.keys() & request.obstacles.keys():
-            message = f"service {min(repeated)} cannot run in the app VM, because {found[min(repeated)]}"
-            raise UsageError(message, hint="give it a VM of its own with `x-formation: {vm: own}`")
-        return plan_files(
-            session, images, loaded, dataclasses.replace(request, obstacles={**request.obstacles, **found}), sources
-        )
-
-    def make_images(report: Reporter, waves: WhilePulling | None) -> AppPlan | None:
-        sources.fetch(report, waves)
-        return revised.without_questions(questions) if (revised := with_own_vms(sources.obstacles())) else None
-
-    if revised := with_own_vms(sources.obstacles()):
-        return revised
-    wanted = wanted_by(session, app, sources, observed, request)
-    target = wanted.target
-    plan, placement = plan_with_placement(session, target, observed, pending=folders.pending)
-    if plan.problems and len(observed.node_labels) > 1:
-        with suppress(UsageError):
-            if (spread := with_own_vms(unbound_services(app, observed))) and not spread.plan.problems:
-                return spread
-    notes += () if is_files_only else (*trusted_range_notes(session, app), *private_rule_notes(app), *forwarding_vm_notes(app))
-    problems = (*folders.problems, *wanted.transfers.problems, *plan.problems)
-    notes += port_notes(session, target, observed, placement, request.freed_ports)
-    plan = dataclasses.replace(plan, problems=problems, notes=(*plan.notes, *notes))
-    # This checks that the release is not too large.
-    targets.event_of(target, observed, session.signer.key, origin=origin)
-    # Only a name that the user did not choose can collide with another project by accident.
-    origin_to_check = origin if app.has_default_name else ""
-    signs = list(targets.takeover_questions(plan, observed, origin=origin_to_check, may_remove_all=request.may_remove_all))
-    renaming = find_renaming(app, target, observed, () if observed.members() else list_apps(session.api, session.owner))
-    is_other_project = bool(signs) or (not observed.members() and targets.has_other_origin(observed, origin))
-    access = plan_access(
-        session,
-        [] if is_files_only else needs_of_files(app.access),
-        observed,
-        placement,
-        declines_optional=request.declines_access,
-        is_other_project=is_other_project and not is_files_only,
-    )
-    plan = dataclasses.replace(plan, problems=(*plan.problems, *access.problems))
-    unconfirmed = dataclasses.replace(
-        request, unoffered=request.unoffered | optional, declines_access=True, declines_mirror=True
-    )
-    is_optional = bool(optional or access.has_optional or kinds.question)
-    signs += renaming.questions
-    questions = (
-        *signs,
-        *loss_questions(plan),
-        *folders.questions,
-        *(() if is_files_only else updater_questions(app, observed)),
-        *outside_file_questions(app),
-        *networks.questions,
-        *access.questions,
-        *filter(None, [kinds.question]),
-        *wanted.questions,
-        *(() if request.is_move else unfinished_move_questions(session, observed)),
-        *orphan_questions(session, target, observed),
-    )
-    return AppPlan(
-        name=app.name,
-        questions=questions,
-        make_images=make_images,
-        plan_again=lambda: plan_files(session, images, loaded, request).without_questions(questions),
-        may_be_other_project=bool(signs),
-        cautions=renaming.cautions,
-        outside_paths=outside_paths,
-        target=target,
-        observed=observed,
-        plan=plan,
-        placement=placement,
-        origin=origin,
-        definition=app,
-        sources=sources,
-        folders=folders,
-        access=access,
-        networks=networks,
-        updates=None if is_files_only else plan_policy(session, app, kinds.states),
-        request=request,
-        data_questions=wanted.questions,
-        plan_unconfirmed=partial(plan_files, session, images, loaded, unconfirmed) if is_optional else None,
-    )
+    return Inputs(session=session, images=images, loaded=app, observed=observed, origin=origin)
 
 
-def _plan_with_common(plan: Callable[[Request], AppPlan], request: Request, common: frozenset[Path]) -> AppPlan:
+def _compare_with_other_projects(inputs: Inputs, attempt: Attempt) -> tuple[Attempt, frozenset[Path]]:
+    """Return the attempt with the mounts of other projects, and the paths that should be host folders because of them.
+
+    A command compares only in its first plan. The request of a later plan has the result.
+    """
+    if attempt.request.other_uses is not None or attempt.request.is_files_only:
+        return attempt, frozenset()
+    other_uses = tuple(find_other_uses(inputs.session, attempt.app, inputs.observed))
+    attempt = replace(attempt, request=replace(attempt.request, other_uses=other_uses))
+    # Over SSH, the node's paths are not those that were compared.
+    if inputs.session.api.ssh:
+        return attempt, frozenset()
+    return attempt, common_paths(attempt.app, inputs.observed, other_uses)
+
+
+def _plan_with_common_paths(inputs: Inputs, request: Request, common: frozenset[Path]) -> AppPlan:
     """Plan with these paths as host folders. If that is impossible, or nobody confirms it, the app gets its own copies."""
     try:
-        shared = plan(dataclasses.replace(request, common=common))
+        shared = _plan_attempt(inputs, new_attempt(inputs, replace(request, common=common)))
         shared.check(can_confirm=True)
     except (ConflictError, UsageError) as exc:
-        apart = plan(request)
-        note = f"the paths that other projects mount too cannot be host folders ({exc.message.splitlines()[0]})"
-        notes = apart.plan.notes if apart.plan.problems else (*apart.plan.notes, note)
-        return dataclasses.replace(apart, plan=dataclasses.replace(apart.plan, notes=notes))
+        return _plan_with_own_copies(inputs, request, cause=exc.message.splitlines()[0])
     if shared.folders and shared.folders.offers:
-        return dataclasses.replace(shared, plan_unconfirmed=lambda: plan(request).unconfirmed())
+        return shared.with_fallback(Fallback(request=request, may_ask_again=True))
     return shared
+
+
+def _plan_with_own_copies(inputs: Inputs, request: Request, *, cause: str) -> AppPlan:
+    """Plan without the common host folders, and say why in a note."""
+    apart = _plan_attempt(inputs, new_attempt(inputs, request))
+    if apart.plan.problems:
+        return apart
+    note = f"the paths that other projects mount too cannot be host folders ({cause})"
+    return apart.with_plan(replace(apart.plan, notes=(*apart.plan.notes, note)))
+
+
+def _plan_attempt(inputs: Inputs, attempt: Attempt) -> AppPlan:
+    """Draft a plan and review it. If only spreading the services over nodes avoids its problems, return that plan."""
+    project = _Project(inputs.session, inputs.images, inputs.loaded)
+    draft = make_draft(inputs, attempt)
+    with suppress(UsageError):
+        if (spread := _spread_over_nodes(inputs, draft)) is not None:
+            spread_plan = review_draft(inputs, spread, project)
+            if not spread_plan.plan.problems:
+                return spread_plan
+    return review_draft(inputs, draft, project)
+
+
+def _spread_over_nodes(inputs: Inputs, draft: Draft) -> Draft | None:
+    """Give ever more new services their own VMs, until the draft has no problems. None: that is needless, or does not help."""
+    if not draft.plan.problems or len(draft.observed.node_labels) <= 1:
+        return None
+    for _ in range(ATTEMPT_COUNT_MAX):
+        unbound = unbound_services(draft.app, draft.observed)
+        if not unbound:
+            break
+        draft = make_draft(inputs, new_attempt(inputs, draft.request.with_own_vms(unbound), draft.sources))
+        if not draft.plan.problems:
+            return draft
+    return None

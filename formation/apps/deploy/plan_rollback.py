@@ -7,7 +7,8 @@ import dataclasses
 from formation.apps.access.plan import needs_of_release, plan_access
 from formation.apps.deploy.data.orphans import orphan_questions
 from formation.apps.deploy.network.ports import port_notes
-from formation.apps.deploy.proposal import AppPlan, loss_questions
+from formation.apps.deploy.plan_parts import PlannedRelease, loss_questions
+from formation.apps.deploy.proposal import AppPlan
 from formation.apps.engine.placement import plan_with_placement
 from formation.apps.engine.releases import running_rollback
 from formation.apps.engine.session import AppSession
@@ -23,14 +24,12 @@ def plan_rollback(session: AppSession, number: int | None) -> AppPlan:
     notes = [f"job {name} has succeeded, and does not run again" for name in sorted(target.untouched | target.succeeded)]
     notes += port_notes(session, target, observed, placement)
     access = plan_access(session, needs_of_release(target.services), observed, placement, may_grant=False)
-    plan = dataclasses.replace(plan, problems=(*plan.problems, *access.problems))
+    plan = dataclasses.replace(plan, notes=(*plan.notes, *notes), problems=(*plan.problems, *access.problems))
     return AppPlan(
         name=session.name,
         questions=(*loss_questions(plan), *orphan_questions(session, target, observed)),
         rollback_of=release.number,
-        target=target,
-        observed=observed,
-        plan=dataclasses.replace(plan, notes=(*plan.notes, *notes)),
-        placement=placement,
-        origin=observed.releases[-1].origin,
+        release=PlannedRelease(
+            observed=observed, target=target, plan=plan, placement=placement, origin=observed.releases[-1].origin
+        ),
     )

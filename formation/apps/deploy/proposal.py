@@ -4,49 +4,50 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
-from formation.apps.deploy.data.history import path_volumes
 from formation.apps.deploy.data.request import Request
+from formation.apps.deploy.plan_details import PlanDetails
+from formation.apps.deploy.plan_parts import Fallback, PlannedFiles, PlannedRelease
 from formation.apps.engine.origins import origins_of_app, origins_of_services
-from formation.apps.engine.progress import Reporter
-from formation.apps.planning.architectures import offers, standby_notes
-from formation.apps.planning.capacity import amounts_of, total_of
-from formation.apps.planning.observed import Observed, service_of
-from formation.apps.planning.steps import (
-    CreateNetwork,
-    CreateVolume,
-    Plan,
-    Problem,
-    RemoveNetwork,
-    SendData,
-    ServicePlan,
-    SetRoute,
-    Target,
-)
-from formation.compose.names import is_data_volume
+from formation.apps.engine.progress import OnProgress, Reporter
+from formation.apps.planning.architectures import offers
+from formation.apps.planning.observed import Observed
+from formation.apps.planning.steps import Plan, Problem, Target
 from formation.compose.own_names import Origins
-from formation.core.app import BindMount, volume_paths
 from formation.core.errors import ConflictError
-from formation.core.model.workload.copied import hidden_path
-from formation.core.model.workload.sizing import MILLIS_PER_CPU, format_vcpus
-from formation.core.spec import PortMap, VmSpec, VolumeSpec
-from formation.core.spec.architectures import images_of
-from formation.core.spec.definition import replicas_of
-from formation.core.spec.mirrors import MIRROR_ORIGIN, mirror_name
-from formation.core.spec.mounts import seen_at
-from formation.core.spec.size_text import describe_size
-from formation.core.spec.visitors import relayed_ranges
-from formation.core.units import MIB, format_size
 
 if TYPE_CHECKING:
     from formation.apps.access.plan import AccessPlan
     from formation.apps.deploy.folders.plan import FolderPlan
     from formation.apps.deploy.network.networks import NetworkPlan
-    from formation.apps.deploy.sources import Source, Sources, WhilePulling
+    from formation.apps.deploy.sources import Sources, WhilePulling
     from formation.apps.updates.control import PolicyPlan
     from formation.compose.definition import AppDefinition
+
+
+# A plan refers to objects with its connection and its inputs. They are protocols, because their modules import this one.
+class FilePlanner(Protocol):
+    """The connection and the loaded files from which a plan was made."""
+
+    def plan(self, request: Request, earlier: Sources | None = None) -> AppPlan:
+        """Plan the files for the app as it is now. `earlier` has the images that a first plan has made."""
+
+
+class RegroupPlanner(Protocol):
+    """The regrouping from which a plan was made."""
+
+    def plan_with_images(self, report: Reporter) -> AppPlan:
+        """Make the images that the other layout needs, and return the plan that has them."""
+
+
+class DockerMove(Protocol):
+    """The project in Docker that a plan takes over."""
+
+    def apply(self, shown: AppPlan, *, yes: bool, timeout_s: float | None, on_progress: OnProgress | None) -> tuple[int, bool]:
+        """Apply the plan as a move. It takes and returns what `apply_plan` does."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,41 +66,92 @@ class AppPlan:
     rollback_of: int = 0
     command: str = ""
     """The command that makes this plan again, which is shown if the release is interrupted. Only its paths are private."""
-    target: Target = field(repr=False)
-    observed: Observed = field(repr=False)
-    plan: Plan = field(repr=False)
-    placement: Mapping[str, tuple[str, ...]] = field(repr=False)
-    origin: str = field(repr=False)
-    definition: AppDefinition | None = field(default=None, repr=False)
-    sources: Sources | None = field(default=None, repr=False)
-    folders: FolderPlan | None = field(default=None, repr=False)
-    networks: NetworkPlan | None = field(default=None, repr=False)
-    access: AccessPlan | None = field(default=None, repr=False)
-    updates: PolicyPlan | None = field(default=None, repr=False)
-    request: Request = field(default_factory=Request, repr=False)
-    data_questions: tuple[str, ...] = field(default=(), repr=False)
-    """Those of `questions` that are asked again once the images are known."""
-    plan_unconfirmed: Callable[[], AppPlan] | None = field(default=None, repr=False, compare=False)
-    """Plans again without optional permissions, and with volumes in place of the empty directories that it would offer."""
-    plan_again: Callable[[], AppPlan] | None = field(default=None, repr=False, compare=False)
-    """Plans the same files for the app as it is now."""
-    make_images: Callable[[Reporter, WhilePulling | None], AppPlan | None] | None = field(
-        default=None, repr=False, compare=False
-    )
-    """Pulls and builds what is missing. If the images call for another plan, it returns that."""
-    move: Callable[..., tuple[int, bool]] | None = field(default=None, repr=False, compare=False)
-    """Applies this plan as a move from Docker."""
+    release: PlannedRelease = field(repr=False)
+    files: PlannedFiles | None = field(default=None, repr=False)
+    file_planner: FilePlanner | None = field(default=None, repr=False, compare=False)
+    regroup_planner: RegroupPlanner | None = field(default=None, repr=False, compare=False)
+    docker_move: DockerMove | None = field(default=None, repr=False, compare=False)
+    is_rehearsed: bool = field(default=False, repr=False, compare=False)
+    """It has passed a rehearsal, so it deploys exactly these images and is not revised."""
+
+    @property
+    def target(self) -> Target:
+        """The release that the plan wants."""
+        return self.release.target
+
+    @property
+    def observed(self) -> Observed:
+        """The state from which the plan starts."""
+        return self.release.observed
+
+    @property
+    def plan(self) -> Plan:
+        """The steps, with their notes and problems."""
+        return self.release.plan
+
+    @property
+    def definition(self) -> AppDefinition | None:
+        """The app as it would be deployed. Like the next four, it is None in a rollback or a regrouping."""
+        return self.files.definition if self.files else None
+
+    @property
+    def sources(self) -> Sources | None:
+        """Where the images come from."""
+        return self.files.sources if self.files else None
+
+    @property
+    def folders(self) -> FolderPlan | None:
+        """What the host folders need."""
+        return self.files.folders if self.files else None
+
+    @property
+    def access(self) -> AccessPlan | None:
+        """The permissions that the app needs."""
+        return self.files.access if self.files else None
+
+    @property
+    def updates(self) -> PolicyPlan | None:
+        """What happens to the unattended updates; None also if they stay off."""
+        return self.files.updates if self.files else None
 
     def without_questions(self, answered: Collection[str]) -> AppPlan:
         """Return the plan with only its other questions."""
         return replace(self, questions=tuple(each for each in self.questions if each not in answered))
 
+    def with_plan(self, plan: Plan) -> AppPlan:
+        """Return the plan with other steps, notes or problems."""
+        return replace(self, release=replace(self.release, plan=plan))
+
+    def with_fallback(self, fallback: Fallback | None) -> AppPlan:
+        """Return a plan of files with another fallback for `unconfirmed`."""
+        assert self.files is not None
+        return replace(self, files=replace(self.files, fallback=fallback))
+
+    def in_place_of(self, shown: AppPlan) -> AppPlan:
+        """Return the plan as the revision of one that was shown."""
+        # `observed` stays, so that a release which someone else has made meanwhile is still noticed.
+        return replace(self, command=shown.command, release=replace(self.release, observed=shown.observed))
+
     def unconfirmed(self) -> AppPlan:
         """Return the plan that applies if nobody can answer this one's questions. It may still have some."""
-        if self.plan_unconfirmed is None or not self.questions:
+        if not (self.has_fallback and self.questions):
             return self
-        # `observed` stays, so that a release which someone else has made meanwhile is still noticed.
-        return replace(self.plan_unconfirmed(), command=self.command, observed=self.observed)
+        return plan_fallback(self).in_place_of(self)
+
+    @property
+    def has_fallback(self) -> bool:
+        """Whether it has optional permissions, host folders or a mirror, without which the app can be deployed too."""
+        return self.files is not None and self.files.fallback is not None
+
+    @property
+    def can_plan_again(self) -> bool:
+        """Whether `plan_again` can revise it."""
+        return self.file_planner is not None and not self.is_rehearsed
+
+    @property
+    def can_make_images(self) -> bool:
+        """Whether it may have images that `make_images` must pull or build."""
+        return (self.file_planner is not None or self.regroup_planner is not None) and not self.is_rehearsed
 
     @property
     def asks_only_for_optional_access(self) -> bool:
@@ -109,11 +161,14 @@ class AppPlan:
     @property
     def has_changes(self) -> bool:
         """Whether applying it would do anything. An optional permission is no change, because `up` may never add it."""
-        if (self.updates and self.updates.action != "keep") or (self.access and self.access.has_required):
+        files = self.files
+        if files is None:
+            return bool(self.plan.steps)
+        if files.updates and files.updates.action != "keep":
             return True
-        return bool(self.plan.steps or (self.folders and self.folders.offers)) or any(
-            source.work for source in self._sources.values()
-        )
+        if files.access.has_required or self.plan.steps or files.folders.offers:
+            return True
+        return any(source.work for source in files.sources.by_service.values())
 
     @property
     def origins(self) -> Origins:
@@ -130,63 +185,29 @@ class AppPlan:
 
     def as_dict(self, *, can_confirm: bool = False) -> dict[str, Any]:
         """Return the plan as `formation plan -o json` prints it. It contains no value of a variable or a secret."""
-        steps = self.plan.steps
-        created = {step.name for step in steps if isinstance(step, CreateVolume)}
-        origins = {volume.name: volume.origin for volume in self.definition.volumes} if self.definition else {}
-        origins[mirror_name(self.name)] = MIRROR_ORIGIN
-        specs = [spec for service in self.target.services for spec in _running(service.spec)]
-        mounted = {each.name: f"{service_of(spec)}:{seen_at(spec, each)}" for spec in specs for each in spec.volumes}
-        for spec in (each for each in reversed(specs) if each.runs_in):
-            inner = (VolumeSpec(name=name, size_gib=1, path=path) for name, path in volume_paths(spec).items())
-            mounted |= {each.name: f"{service_of(spec)}:{seen_at(spec, each)}" for each in inner}
-        mounted.pop(mirror_name(self.name), None)
-        paths = path_volumes(self.observed)
-        actions = dict.fromkeys(self.observed.own_volumes, "unused") | dict.fromkeys(self.target.external_volumes, "external")
-        actions |= {name: "create" if name in created else "keep" for name in self.target.volumes}
-        sizes = {name: volume.size_gib for name, volume in self.observed.volumes.items()}
-        outer = {service_of(spec) for spec in (*specs, *(vm.spec for vm in self.observed.members())) if spec.is_app_vm}
-        lasting = total_of(amounts_of(spec) for spec in specs if spec.job is None)
-        optional = () if can_confirm else self._optional_questions
-        unasked = () if can_confirm else (*optional, *self._missing_networks)
+        details = PlanDetails(self.name, self.release, self.files)
+        notes = [*self.plan.notes, *details.image_notes(), *self.cautions]
+        unasked: tuple[str, ...] = ()
+        if not can_confirm:
+            notes += [f"{each}, but only if you confirm it" for each in self._optional_questions]
+            unasked = (*self._optional_questions, *self._missing_networks)
+        problems = [{"message": each.message, "hint": each.hint} for each in self._problems(can_confirm=can_confirm)]
         # The keys are also the columns of `-o csv`, so new ones go last.
         return {
             "name": self.name,
             "release": self.observed.number,
             "rollback_of": self.rollback_of,
             "has_changes": self.has_changes,
-            "services": [self._service(each) for each in self.plan.services if each.name not in outer],
-            "volumes": [
-                {
-                    "name": name,
-                    "action": action,
-                    "size_gib": max(sizes.get(name, 0), self.target.volumes.get(name, 0)),
-                    "is_growing": any(name in spec.growing_disks for spec in specs),
-                    "origin": origins.get(
-                        name, "declared by the image" if self.definition and name in created else paths.get(name, "")
-                    ),
-                    "is_bind_mount": name in paths or is_data_volume(name),
-                    "mount": mounted.get(name, ""),
-                }
-                for name, action in sorted(actions.items())
-            ],
-            "networks": self._networks(),
-            "routes": [
-                {"name": step.key, "action": "create" if step.to else "remove", "to": step.to.target if step.to else ""}
-                for step in steps
-                if isinstance(step, SetRoute)
-            ],
-            "total": {
-                "vm_count": sum(not spec.runs_in for spec in specs),
-                "vcpus": -(-lasting[0] // MILLIS_PER_CPU),
-                "cpu_millis": lasting[0],
-                "memory_mib": lasting[1],
-                "disk_gib": sum(amounts_of(spec)[2] for spec in specs),
-            },
-            "notes": [*self._notes(), *(f"{each}, but only if you confirm it" for each in optional)],
+            "services": details.services(),
+            "volumes": details.volumes(),
+            "networks": details.networks(),
+            "routes": details.routes(),
+            "total": details.total(),
+            "notes": notes,
             "questions": [each for each in self.questions if each not in unasked],
-            "problems": [{"message": each.message, "hint": each.hint} for each in self._problems(can_confirm=can_confirm)],
+            "problems": problems,
             "has_mixed_nodes": len(offers(self.observed)) > 1,
-            "app_vm": next((self._service(each) for each in self.plan.services if each.name in outer), None),
+            "app_vm": details.app_vm(),
             "access": self.access.rows() if self.access else [],
             "updates": {"action": self.updates.action, "policy": str(self.updates)} if self.updates else None,
         }
@@ -196,103 +217,98 @@ class AppPlan:
 
     @property
     def _missing_networks(self) -> dict[str, Problem]:
-        missing = self.networks.questions if self.networks and self.move is None else {}
+        """The open questions about external networks, each with the problem that it is if nobody can confirm it."""
+        if self.files is None or self.docker_move is not None:
+            return {}
+        missing = self.files.networks.questions
         return {question: problem for question, problem in missing.items() if question in self.questions}
 
     @property
     def _optional_questions(self) -> tuple[str, ...]:
-        if self.plan_unconfirmed is None:
+        """The questions about the permissions and the mirror that the fallback goes without."""
+        files = self.files
+        if files is None or files.fallback is None:
             return ()
-        access = () if self.access is None or self.access.has_required else self.access.questions
-        return (*access, *filter(None, [self.folders.kinds.question if self.folders else ""]))
+        questions = [] if files.access.has_required else list(files.access.questions)
+        if files.folders.kinds.question:
+            questions.append(files.folders.kinds.question)
+        return tuple(questions)
+
+    # Only for compatibility: the members below were fields in released versions. Formation itself does not use them.
 
     @property
-    def _sources(self) -> Mapping[str, Source]:
-        return self.sources.by_service if self.sources else {}
+    def placement(self) -> Mapping[str, tuple[str, ...]]:
+        """The same as `release.placement`."""
+        return self.release.placement
 
-    def _service(self, plan: ServicePlan) -> dict[str, Any]:
-        spec = next((service.spec for service in self.target.services if service.name == plan.name), None)
-        specs = [vm.spec for vm in self.observed.members(plan.name)] if spec is None else _running(spec)
-        source, first = self._sources.get(plan.name), specs[0]
-        return {
-            "name": plan.name,
-            "action": str(plan.action),
-            "strategy": plan.strategy,
-            "why": plan.why,
-            "changes": list(plan.changes),
-            "image": first.image_name,
-            "image_action": source.work if source else "",
-            "architectures": sorted(images_of(first)),
-            "is_job": first.job is not None,
-            "schedule": first.job.schedule if first.job else "",
-            "vcpus": first.vcpus,
-            "memory_mib": first.memory_mib,
-            "size": _limits_text(first) if first.runs_in else describe_size(first),
-            "runs_in": first.runs_in or "",
-            "grouping_reason": self.target.grouping_reasons.get(plan.name, ""),
-            "vms": [{"name": each.name, "nodes": list(self.placement.get(each.runs_in or each.name, ()))} for each in specs],
-            "ports": [*map(_port_text, first.publish), *map(str, relayed_ranges(first))],
-            "local_ports": list(map(_port_text, first.local_ports)),
-            "copied": [{"source": str(each.source), "path": each.path} for each in source.service.copied] if source else [],
-            "bind_mounts": [
-                {"source": each.source, "kind": str(each.kind), "volume": each.volume, "mounted": _mounted_parts(first, each)}
-                for each in (source.service.bind_mounts if source else ())
-            ],
-            "receives": [step.text for step in self._sends() if step in plan.steps],
-        }
+    @property
+    def origin(self) -> str:
+        """The same as `release.origin`."""
+        return self.release.origin
 
-    def _networks(self) -> list[dict[str, str]]:
-        actions = dict.fromkeys(self.networks.created if self.networks else (), "create")
-        for step in self.plan.steps:
-            if isinstance(step, CreateNetwork | RemoveNetwork):
-                actions[step.name] = "create" if isinstance(step, CreateNetwork) else "remove"
-        known = {**self.observed.network_table.docker_names, **(self.networks.docker_names if self.networks else {})}
-        return [
-            {"name": name, "action": action, "docker_name": known.get(name, (name,))[0]} for name, action in actions.items()
-        ]
+    @property
+    def networks(self) -> NetworkPlan | None:
+        """The same as `files.networks`."""
+        return self.files.networks if self.files else None
 
-    def _sends(self) -> Collection[SendData]:
-        """Each container that uses some data has a step for it, but only the first one sends it."""
-        first: dict[BindMount, SendData] = {}
-        for step in (each for each in self.plan.steps if isinstance(each, SendData)):
-            first.setdefault(step.mount, step)
-        return first.values()
+    @property
+    def request(self) -> Request:
+        """The same as `files.request`."""
+        return self.files.request if self.files else Request()
 
-    def _notes(self) -> list[str]:
-        acting = {service.name for service in self.plan.services if service.steps}
-        notes = [f"{name}: {note}" for name, source in self._sources.items() if name in acting for note in source.copies.notes]
-        notes += [note for source in self._sources.values() for note in source.notes]
-        for service in (each for each in self.target.services if each.name not in self.target.untouched):
-            source = self._sources.get(service.name)
-            notes += standby_notes(service, self.observed, source.widening if source else "")
-        if any(source.work and not source.local for source in self._sources.values()):
-            notes.append("an image that is yet to be pulled or built may declare further volumes, or prove to be unchanged")
-        return [*self.plan.notes, *notes, *self.cautions]
+    @property
+    def data_questions(self) -> tuple[str, ...]:
+        """The same as `files.data_questions`."""
+        return self.files.data_questions if self.files else ()
+
+    @property
+    def plan_unconfirmed(self) -> Callable[[], AppPlan] | None:
+        """The function `plan_fallback` for this plan."""
+        return partial(plan_fallback, self) if self.has_fallback else None
+
+    @property
+    def plan_again(self) -> Callable[[], AppPlan] | None:
+        """The function `plan_again` for this plan."""
+        return partial(plan_again, self) if self.can_plan_again else None
+
+    @property
+    def make_images(self) -> Callable[[Reporter, WhilePulling | None], AppPlan | None] | None:
+        """The function `make_images` for this plan."""
+        return partial(make_images, self) if self.can_make_images else None
+
+    @property
+    def move(self) -> Callable[..., tuple[int, bool]] | None:
+        """The same as `docker_move.apply`."""
+        return self.docker_move.apply if self.docker_move else None
 
 
-def loss_questions(plan: Plan) -> tuple[str, ...]:
-    """Return a question for each thing that a plan would delete."""
-    return tuple(f"this would delete {loss}" for loss in plan.losses)
+def plan_fallback(shown: AppPlan) -> AppPlan:
+    """Plan again without optional permissions, and with volumes in place of the directories that a plan would offer."""
+    assert shown.file_planner is not None
+    assert shown.files is not None
+    fallback = shown.files.fallback
+    assert fallback is not None
+    revised = shown.file_planner.plan(fallback.request)
+    return revised.unconfirmed() if fallback.may_ask_again else revised
 
 
-def _port_text(port: PortMap) -> str:
-    return f"{port.host_port or 'any'}:{port.guest_port}/{port.transport}"
+def plan_again(shown: AppPlan) -> AppPlan:
+    """Plan the same files for the app as it is now, without the questions that were asked already."""
+    assert shown.file_planner is not None
+    assert shown.files is not None
+    return shown.file_planner.plan(shown.files.request).without_questions(shown.files.questions)
 
 
-def _mounted_parts(spec: VmSpec, mount: BindMount) -> list[str]:
-    """Return the paths that a service mounts, which may be inside the one that has the volume."""
-    whole = f"{hidden_path(mount.volume)}/{mount.subpath}".removesuffix("/")
-    subpaths = {each.subpath for each in (spec.guest and spec.guest.bound) or () if each.source == whole}
-    return [f"{mount.source}/{each}".removesuffix("/") for each in sorted(subpaths)] or [mount.source]
-
-
-def _limits_text(spec: VmSpec) -> str:
-    limit_mib = spec.guest.container.memory_limit_mib if spec.guest and spec.guest.container else 0
-    limit_millis = spec.effective_sizing.cpu_limit_millis
-    limits = [format_vcpus(limit_millis)] if limit_millis else []
-    limits += [format_size(limit_mib * MIB)] if limit_mib else []
-    return f"at most {' and '.join(limits)}" if limits else "CPU and memory as needed"
-
-
-def _running(spec: VmSpec) -> list[VmSpec]:
-    return list(replicas_of(spec)[: spec.scaling.replicas_min if spec.scaling else 1])
+def make_images(shown: AppPlan, report: Reporter, waves: WhilePulling | None) -> AppPlan | None:
+    """Pull and build what a plan lacks. If the images call for another plan, return that."""
+    if shown.regroup_planner is not None:
+        return shown.regroup_planner.plan_with_images(report)
+    files = shown.files
+    assert files is not None
+    assert shown.file_planner is not None
+    files.sources.fetch(report, waves)
+    obstacles = files.sources.obstacles()
+    if not obstacles:
+        return None
+    revised = shown.file_planner.plan(files.request.with_own_vms(obstacles), files.sources)
+    return revised.without_questions(files.questions)

@@ -54,8 +54,9 @@ class Waves:
         self._lacking: Collection[str] = ()
         self._created_ms = 0
         """Tells its release from that of another command, after the app was deleted."""
-        observed = shown.observed
-        self.is_possible = not (observed.app or observed.members() or shown.plan.losses or shown.request.is_move)
+        is_new = not (shown.observed.app or shown.observed.members())
+        is_move = shown.files is not None and shown.files.request.is_move
+        self.is_possible = is_new and not shown.plan.losses and not is_move
         """Whether there may be a further wave."""
         self.started: frozenset[str] = frozenset()
         """The services that the release has so far."""
@@ -70,15 +71,18 @@ class Waves:
         """Start what can run without the images of these services. A wave that meets an obstacle leaves it to the rollout."""
         if not self.is_possible or sources is not self._shown.sources or lacking == self._lacking:
             return
-        self._lacking, session, shown = lacking, self._session, self._shown
+        self._lacking = lacking
+        session, shown = self._session, self._shown
+        assert shown.files is not None
         whole = self._whole(sources)
         names = startable(whole, lacking=lacking, new_networks=missing_networks(shown.target, shown.observed))
         if not names > self.started or sources.obstacles():
             return
-        part, observed = part_of(whole, names), session.observe(shown.definition)
+        part = part_of(whole, names)
+        observed = session.observe(shown.definition)
         self.check(observed.app)
-        planned = shown.networks.applied_to(observed) if shown.networks else observed
-        plan, placement = plan_with_placement(session, part, planned, pending=shown.folders.pending if shown.folders else ())
+        planned = shown.files.networks.applied_to(observed)
+        plan, placement = plan_with_placement(session, part, planned, pending=shown.files.folders.pending)
         # A further image may declare the volume of a forgotten disk, which raises a question.
         has_orphans = Volumes(session.api, lambda: session.signer).orphans()
         if plan.problems or plan.losses or has_orphans or not self._suits_all(placement, whole):
@@ -125,12 +129,12 @@ class Waves:
         nodes = {node for each in placement.values() for node in each}
         if len(nodes) > 1 and any(any(required_access(each.spec)) for each in whole.services):
             return False
-        return all(nodes.issubset(each) for each in self._shown.placement.values())
+        return all(nodes.issubset(each) for each in self._shown.release.placement.values())
 
     def _start(self, part: Target, plan: Plan, observed: Observed) -> None:
         session = self._session
         self._heartbeat.beat()
-        session.submit(event_of(part, observed, session.signer.key, origin=self._shown.origin), session.owner)
+        session.submit(event_of(part, observed, session.signer.key, origin=self._shown.release.origin), session.owner)
         self.started = frozenset(each.name for each in part.services)
         if not self._created_ms and (app := get_app(session.api, session.owner, session.name)):
             self._created_ms = app.releases[0].created_ms

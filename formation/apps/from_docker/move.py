@@ -50,7 +50,7 @@ def has_run_since(record: MoveRecord, containers: Sequence[Container]) -> bool:
 
 @dataclass(slots=True)
 class Move:
-    """A planned move. `run` and `finish` take and return what `apply_plan` does."""
+    """A planned move, which a plan keeps as its `DockerMove`."""
 
     session: AppSession
     images: ImageSession
@@ -62,14 +62,23 @@ class Move:
     """The volumes that get a copy, or the files of a bind mount."""
     outdated: Sequence[str] = ()
     """Those of them that have data already."""
+    is_copied: bool = False
+    """A killed command has filled the volumes, so only the start is left."""
 
-    def run(self, shown: AppPlan, *, yes: bool, timeout_s: float | None, on_progress: OnProgress | None) -> tuple[int, bool]:
+    def apply(self, shown: AppPlan, *, yes: bool, timeout_s: float | None, on_progress: OnProgress | None) -> tuple[int, bool]:
+        """Apply the plan as a move. It takes and returns what `apply_plan` does."""
+        if self.is_copied:
+            return self._finish(shown, yes=yes, timeout_s=timeout_s, on_progress=on_progress)
+        return self._run(shown, yes=yes, timeout_s=timeout_s, on_progress=on_progress)
+
+    def _run(self, shown: AppPlan, *, yes: bool, timeout_s: float | None, on_progress: OnProgress | None) -> tuple[int, bool]:
         """Move the project from the beginning."""
         report, app = Reporter(on_progress), self.containers.app
 
         def deploy(stopped: frozenset[str]) -> int:
+            assert ready.files is not None
             # Each plan reads the bind mounts again.
-            plan = plan_files(self.session, self.images, app, replace(ready.request, stopped=stopped), ready.sources)
+            plan = plan_files(self.session, self.images, app, replace(ready.files.request, stopped=stopped), ready.sources)
             plan = replace(plan.without_questions(shown.questions), command=shown.command)
             return apply_plan(self.session, plan, yes=yes, needs_backups=False, timeout_s=timeout_s, on_progress=on_progress)[0]
 
@@ -91,7 +100,9 @@ class Move:
             self._conclude(report)
         return number, True
 
-    def finish(self, shown: AppPlan, *, yes: bool, timeout_s: float | None, on_progress: OnProgress | None) -> tuple[int, bool]:
+    def _finish(
+        self, shown: AppPlan, *, yes: bool, timeout_s: float | None, on_progress: OnProgress | None
+    ) -> tuple[int, bool]:
         """Start an app whose volumes a killed command has filled."""
         report = Reporter(on_progress)
         with self._exclusive():

@@ -50,7 +50,7 @@ def plan_move(session: AppSession, images: ImageSession, app: AppDefinition, req
         is_unfinished = record.phase == "starting" and observed.number <= record.release
         findings = Findings(notes=[f"{app.name} has its data from Docker already, so nothing is copied"])
         plan = _with_findings(plan_files(session, images, app, request), findings)
-        return replace(plan, move=move.finish if is_unfinished else None)
+        return replace(plan, docker_move=replace(move, is_copied=True) if is_unfinished else None)
     _check_is_in_docker(app, inventory)
     is_leftover = record is not None and record.phase == "copying" and observed.number <= record.release
     if observed.members() and (has_started(observed) or not is_leftover):
@@ -104,7 +104,7 @@ def _with_move(move: Move, plan: AppPlan) -> AppPlan:
     findings.problems += (*_unreadable_files(plan), *_unfit_volumes(move, plan, copies, resumed))
     _describe(inventory, copies, findings)
     move = replace(move, copies=copies, filled=filled, outdated=outdated)
-    return replace(_with_findings(plan, findings), move=move.run)
+    return replace(_with_findings(plan, findings), docker_move=move)
 
 
 def _creating(app: AppDefinition, names: Collection[str]) -> AppDefinition:
@@ -116,10 +116,12 @@ def _creating(app: AppDefinition, names: Collection[str]) -> AppDefinition:
 
 
 def _with_findings(plan: AppPlan, findings: Findings) -> AppPlan:
-    """The result has no fallback for a missing confirmation, in which the app would have less than it had in Docker."""
-    problems, notes = tuple(dict.fromkeys((*findings.problems, *plan.plan.problems))), (*plan.plan.notes, *findings.notes)
+    """Add a move's findings to a plan. It loses its fallback, in which the app would have less than it had in Docker."""
+    problems = tuple(dict.fromkeys((*findings.problems, *plan.plan.problems)))
+    notes = (*plan.plan.notes, *findings.notes)
     questions = tuple(dict.fromkeys((*plan.questions, *findings.questions)))
-    return replace(plan, questions=questions, plan=replace(plan.plan, problems=problems, notes=notes), plan_unconfirmed=None)
+    plan = plan.with_plan(replace(plan.plan, problems=problems, notes=notes))
+    return replace(plan.with_fallback(None), questions=questions)
 
 
 def _describe(inventory: Inventory, copies: Sequence[VolumeCopy], findings: Findings) -> None:
@@ -204,7 +206,7 @@ def _unfit_volumes(move: Move, plan: AppPlan, copies: Sequence[VolumeCopy], resu
                 message = f"cannot fill the volume {volume.name}, which the VM of {service.name} mounts read-only"
                 yield Problem(message, "remove `:ro` until the app has moved")
         needed_bytes = sum(sizes.get(volume.name, 0) for volume in service.spec.volumes if volume.name not in resumed)
-        if (node := max(plan.placement.get(service.spec.name, ()), key=free.__getitem__, default=None)) is None:
+        if (node := max(plan.release.placement.get(service.spec.name, ()), key=free.__getitem__, default=None)) is None:
             continue
         if needed_bytes > free[node]:
             message = f"the copy of its data needs {format_size(needed_bytes)}, and {node} has {format_size(free[node])} free"

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -220,8 +219,12 @@ class Apps:
         fetched = {source.digest for source in plan.sources.by_service.values() if source.work} if plan.sources else set()
         if rehearse:
             plan = rehearse_plan(session, plan, yes=yes, is_dry_run=False, timeout_s=timeout_s, on_progress=on_progress)
-        carry_out = plan.move or partial(apply_plan, session, needs_backups=not ignore_backup_failure)
-        number, has_changed = carry_out(plan, yes=yes, timeout_s=timeout_s, on_progress=on_progress)
+        if plan.docker_move is not None:
+            number, has_changed = plan.docker_move.apply(plan, yes=yes, timeout_s=timeout_s, on_progress=on_progress)
+        else:
+            number, has_changed = apply_plan(
+                session, plan, yes=yes, needs_backups=not ignore_backup_failure, timeout_s=timeout_s, on_progress=on_progress
+            )
         if (staged := StagedImages(self._api, session.signer, plan.name)).by_source:
             staged.drop_deployed(release_in_use(self.history(plan.name)).services, fetched)
         if plan.updates is not None:

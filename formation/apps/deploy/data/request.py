@@ -21,6 +21,7 @@ from formation.apps.planning.steps import Target
 from formation.apps.planning.targets import target_of_files
 from formation.client.trees.guest import Prefer
 from formation.compose.definition import AppDefinition
+from formation.core.errors import UsageError
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,6 +54,23 @@ class Request:
     """By service."""
     freed_ports: frozenset[str] = frozenset()
     """The ports, such as `80/tcp`, that another program gives up before the app starts."""
+
+    @property
+    def is_files_only(self) -> bool:
+        """Whether it only delivers the edits of mounted files."""
+        return self.files_only is not None
+
+    def with_volumes_for(self, paths: frozenset[Path]) -> Request:
+        """Return the request in which these empty directories become volumes."""
+        return dataclasses.replace(self, unoffered=self.unoffered | paths)
+
+    def with_own_vms(self, obstacles: Mapping[str, str]) -> Request:
+        """Return the request in which these services get their own VMs. Raises `UsageError` if that was tried in vain."""
+        if repeated := obstacles.keys() & self.obstacles.keys():
+            name = min(repeated)
+            message = f"service {name} cannot run in the app VM, because {obstacles[name]}"
+            raise UsageError(message, hint="give it a VM of its own with `x-formation: {vm: own}`")
+        return dataclasses.replace(self, obstacles={**self.obstacles, **obstacles})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

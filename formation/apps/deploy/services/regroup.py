@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from formation.apps.deploy.copied import add_layer, prepare_copied
 from formation.apps.deploy.data.history import has_run
 from formation.apps.deploy.data.sharing import sharing_questions
-from formation.apps.deploy.proposal import AppPlan, loss_questions
+from formation.apps.deploy.plan_parts import PlannedRelease, loss_questions
+from formation.apps.deploy.proposal import AppPlan
 from formation.apps.deploy.sources import Sources
 from formation.apps.engine.heartbeat import left_stopped
 from formation.apps.engine.placement import plan_with_placement
@@ -61,16 +62,18 @@ class Regroup:
         self._before = {each.name: each for each in self._release.services}
         self._report: Reporter | None = None
         """Set once the plan is being applied. Until then, no image is made."""
+        self._shown_questions: tuple[str, ...] = ()
 
     def plan(self) -> AppPlan:
         """Return the plan. Nothing is changed."""
         shown = self._plan()
+        self._shown_questions = shown.questions
+        return dataclasses.replace(shown, regroup_planner=self)
 
-        def make_images(report: Reporter, _: object) -> AppPlan:
-            self._report = report
-            return self._plan().without_questions(shown.questions)
-
-        return dataclasses.replace(shown, make_images=make_images)
+    def plan_with_images(self, report: Reporter) -> AppPlan:
+        """Make the images that the other layout needs, and return the plan that has them."""
+        self._report = report
+        return self._plan().without_questions(self._shown_questions)
 
     def _plan(self) -> AppPlan:
         session, observed, regrouping = self._session, self._observed, Regrouping(self._release.services)
@@ -98,11 +101,7 @@ class Regroup:
             name=session.name,
             questions=(*loss_questions(plan), *self._volume_questions(), *risks),
             command=f"formation app regroup {session.name}{' --separate' if self._separates else ''}",
-            target=target,
-            observed=observed,
-            plan=plan,
-            placement=placement,
-            origin=origin,
+            release=PlannedRelease(observed=observed, target=target, plan=plan, placement=placement, origin=origin),
         )
 
     def _target(self, services: Sequence[ServiceRelease], notes: Sequence[str]) -> Target:
