@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import httpx
 import trio
 
-from formation.apps.deploy import copied, sources
+from formation.apps.deploy import sources
 from formation.apps.deploy.data import renaming
-from formation.apps.engine import guest_trees
+from formation.apps.engine import guest_trees, kept_edits
 from formation.apps.engine import http_status as http
 from formation.apps.status import logs
 from formation.client import node
@@ -89,7 +89,7 @@ class Terminal:
         patch.setattr(renaming, "origin_of", lambda _: "0" * 32)
         patch.setattr(logs, "threading", SimpleNamespace(Thread=_inline_thread))
         patch.setattr(background, "PULL_COUNT_MAX", 0)
-        patch.setattr(copied, "run_program", self._run_program)
+        patch.setattr(kept_edits, "run_program", self._run_program)
         patch.setattr(guest_trees, "run_program", self._run_program)
         patch.setattr(http, "run_program", self._ask_guest)
         patch.setattr(ports, "run_program", self._run_program)
