@@ -58,6 +58,20 @@ def test_up_and_an_update_both_take_effect(stage):
     play(story)
 
 
+def test_a_plan_from_before_an_update_is_made_again():
+    async def story(scene):
+        await scene.turn_on()
+        plan = await scene.do(lambda apps: apps.plan(scene.user._directory, environ={}))
+        (new,) = await scene.registry.move({DB_TAG: "good"})
+        assert (await scene.result()).ending == "updated"
+        reported = []
+        await scene.do(lambda apps: apps.apply(plan, on_progress=reported.append))
+        assert f"planning again, after the unattended update of {APP}" in [each.text for each in reported]
+        assert scene.registry.image_of("db") == new
+
+    play(story)
+
+
 def test_a_restore_waits_and_is_not_undone():
     async def story(scene):
         await scene.do(lambda apps: apps.backup(APP))
