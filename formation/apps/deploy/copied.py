@@ -11,9 +11,10 @@ import os
 import re
 import stat
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import BinaryIO
 
 from formation.api.images import FoundImage
 from formation.client.images.names import unique_name
@@ -67,12 +68,25 @@ class _Tree:
 
 
 @dataclass(frozen=True, slots=True)
+class _Group:
+    """Entries of one tree that become private together or not at all."""
+
+    tree_index: int
+    entries: tuple[_Entry, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class _Part:
     """The entries of a tree that share an archive."""
 
     tree: _Tree
     entries: tuple[_Entry, ...]
     digest: bytes
+
+    @property
+    def disk_size_bytes(self) -> int:
+        """The space that the entries need in the guest, with one more block for each."""
+        return _content_size_bytes(self.entries) + len(self.entries) * 4 * KIB
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,7 +138,8 @@ def prepare_copied(
         return PreparedCopies()
     trees = _scan(paths)
     budget_bytes = min(PRIVATE_SIZE_MAX_BYTES, FILES_SIZE_MAX_BYTES - used_bytes) - len(trees) * archive.HEADER_SIZE_BYTES
-    files, parts = [], []
+    files: list[PrivateFile] = []
+    parts: list[_Part] = []
     notes: list[str] = []
     for tree, private in zip(trees, _choose_private(trees, budget_bytes), strict=True):
         public = tuple(entry for entry in tree.entries if entry not in private)
@@ -141,15 +156,16 @@ def prepare_copied(
     whole = hashlib.sha256(bytes.fromhex(layer.removeprefix("sha256:")))
     for file in files:
         whole.update(file.path.encode() + file.content)
+    mounts = tuple(CopiedMount(path=each.path, is_read_only=each.is_read_only, volume=each.volume) for each in paths)
     return PreparedCopies(
         digest=f"sha256:{whole.hexdigest()}",
-        size_bytes=sum(entry.size_bytes for tree in trees for entry in tree.entries),
+        size_bytes=sum(_content_size_bytes(tree.entries) for tree in trees),
         private_files=tuple(files),
-        mounts=tuple(CopiedMount(path=each.path, is_read_only=each.is_read_only, volume=each.volume) for each in paths),
+        mounts=mounts,
         layer_digest=layer if parts or variables else "",
         layer_digest_without_modules=plain if parts or needs_nfs else "",
         module_variables=variables,
-        layer_size_bytes=sum(entry.size_bytes + 4 * KIB for part in parts for entry in part.entries),
+        layer_size_bytes=sum(part.disk_size_bytes for part in parts),
         notes=tuple(notes),
         layer_parts=tuple(parts),
     )
@@ -160,7 +176,7 @@ def write_archives(prepared: PreparedCopies, directory: Path) -> None:
     for part in prepared.layer_parts:
         with (directory / archive.archive_name(part.tree.copied.path)).open("wb") as file:
             file.write(part.tree.header(part.digest))
-            if _digest(part.tree, (piece for piece in _records(part.entries) if file.write(piece))) != part.digest:
+            if _digest(part.tree, _written_to(file, _records(part.entries))) != part.digest:
                 raise _changed(part.tree.copied.source)
 
 
@@ -194,8 +210,10 @@ def _scan(paths: Sequence[CopiedPath]) -> list[_Tree]:
                 continue
             status = copied.source.stat()
             is_file = not stat.S_ISDIR(status.st_mode)
-            for entry in [_entry(copied.source, archive.SINGLE_FILE, status)] if is_file else _walk(copied):
-                count, size_bytes = count + 1, size_bytes + entry.size_bytes
+            found = [_entry(copied.source, archive.SINGLE_FILE, status)] if is_file else _walk(copied)
+            for entry in found:
+                count += 1
+                size_bytes += entry.size_bytes
                 if count > ENTRY_COUNT_MAX or size_bytes > SIZE_MAX_BYTES:
                     limit = f"{ENTRY_COUNT_MAX} files" if count > ENTRY_COUNT_MAX else format_size(SIZE_MAX_BYTES)
                     raise UsageError(f"cannot copy {copied.source}: a service can copy at most {limit}", hint=_TOO_LARGE_HINT)
@@ -239,25 +257,40 @@ def _entry(source: Path, name: bytes, status: os.stat_result) -> _Entry:
 def _choose_private(trees: Sequence[_Tree], budget_bytes: int) -> list[set[_Entry]]:
     """Fill the budget, smallest first: files named like secrets, then whole paths, then files that others may not read."""
     chosen: list[set[_Entry]] = [set() for _ in trees]
-    files = [(index, entry) for index, tree in enumerate(trees) for entry in tree.entries if stat.S_ISREG(entry.mode)]
-    rounds: list[list[tuple[int, tuple[_Entry, ...]]]] = [
-        [(index, (entry,)) for index, entry in files if _is_named_like_secret(trees[index], entry)],
-        [(index, tree.entries) for index, tree in enumerate(trees)],
-        [(index, (entry,)) for index, entry in files if not entry.mode & stat.S_IROTH],
-    ]
-    for groups in rounds:
-        sizes = [
-            sum(len(each.head) + each.size_bytes for each in group if each not in chosen[index]) for index, group in groups
-        ]
-        for size_bytes, (index, group) in sorted(zip(sizes, groups, strict=True), key=lambda pair: pair[0]):
+    for groups in _private_candidates(trees):
+        # Entries that an earlier round has chosen cost nothing.
+        sizes = [_archived_size_bytes(group.entries, without=chosen[group.tree_index]) for group in groups]
+        for size_bytes, group in sorted(zip(sizes, groups, strict=True), key=lambda pair: pair[0]):
             if size_bytes <= budget_bytes:
                 budget_bytes -= size_bytes
-                chosen[index].update(group)
+                chosen[group.tree_index].update(group.entries)
     return chosen
 
 
+def _private_candidates(trees: Sequence[_Tree]) -> list[list[_Group]]:
+    """Return the groups that compete for the private space, in rounds of falling priority."""
+    secrets, whole_paths, restricted = [], [], []
+    for index, tree in enumerate(trees):
+        whole_paths.append(_Group(index, tree.entries))
+        for entry in tree.entries:
+            if not stat.S_ISREG(entry.mode):
+                continue
+            if _is_named_like_secret(tree, entry):
+                secrets.append(_Group(index, (entry,)))
+            if not entry.mode & stat.S_IROTH:
+                restricted.append(_Group(index, (entry,)))
+    return [secrets, whole_paths, restricted]
+
+
+def _archived_size_bytes(entries: Iterable[_Entry], *, without: Collection[_Entry]) -> int:
+    return sum(len(entry.head) + entry.size_bytes for entry in entries if entry not in without)
+
+
 def _is_named_like_secret(tree: _Tree, entry: _Entry) -> bool:
-    return bool(_SECRET_NAME.search(os.fsencode(tree.copied.source.name) + (b"" if tree.is_file else b"/" + entry.name)))
+    path = os.fsencode(tree.copied.source.name)
+    if not tree.is_file:
+        path += b"/" + entry.name
+    return bool(_SECRET_NAME.search(path))
 
 
 def _records(entries: Iterable[_Entry]) -> Iterator[bytes]:
@@ -271,6 +304,17 @@ def _records(entries: Iterable[_Entry]) -> Iterator[bytes]:
                     yield piece
                 if left_bytes or file.read(1):
                     raise _changed(entry.source)
+
+
+def _written_to(file: BinaryIO, pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Write each piece to a file, and pass it on."""
+    for piece in pieces:
+        file.write(piece)
+        yield piece
+
+
+def _content_size_bytes(entries: Iterable[_Entry]) -> int:
+    return sum(entry.size_bytes for entry in entries)
 
 
 def _digest(tree: _Tree, records: Iterable[bytes]) -> bytes:
@@ -287,18 +331,20 @@ def _changed(source: Path) -> ConflictError:
 def _notes(tree: _Tree, public: Sequence[_Entry]) -> Iterator[str]:
     copied = tree.copied
     if public:
-        size = format_size(sum(entry.size_bytes for entry in public))
+        size = format_size(_content_size_bytes(public))
         yield f"{copied.path}: {size} go into the image, which other nodes can read"
-    if exposed := [entry for entry in public if stat.S_ISREG(entry.mode) and _is_named_like_secret(tree, entry)]:
+    public_files = [entry for entry in public if stat.S_ISREG(entry.mode)]
+    if exposed := [entry for entry in public_files if _is_named_like_secret(tree, entry)]:
         yield f"{copied.path}: {exposed[0].source} may be a secret, but does not fit among the private files"
     # For a single file, the Compose check has warned already.
     if not (copied.is_read_only or copied.volume or tree.is_file):
         yield f"{copied.path}: what the service writes there lasts until the next release"
     elif copied.volume:
         yield f"{copied.path}: a volume keeps what the service writes; unlike `data`, it takes no edits after a change"
-    outside = (each for each in tree.entries if each.target and _leads_outside(each))
-    if link := next(outside, None):
-        yield f"{copied.path}: the link {link.source} leads outside, and its target is not copied"
+    for entry in tree.entries:
+        if entry.target and _leads_outside(entry):
+            yield f"{copied.path}: the link {entry.source} leads outside, and its target is not copied"
+            break
 
 
 def _leads_outside(link: _Entry) -> bool:

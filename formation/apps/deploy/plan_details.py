@@ -143,6 +143,7 @@ class PlanDetails:
         source = self._sources.get(plan.name)
         copied = source.service.copied if source else ()
         bind_mounts = source.service.bind_mounts if source else ()
+        vms = [self._vm(spec) for spec in specs]
         return {
             "name": plan.name,
             "action": str(plan.action),
@@ -159,7 +160,7 @@ class PlanDetails:
             "size": _limits_text(first) if first.runs_in else describe_size(first),
             "runs_in": first.runs_in or "",
             "grouping_reason": self.release.target.grouping_reasons.get(plan.name, ""),
-            "vms": [self._vm(spec) for spec in specs],
+            "vms": vms,
             "ports": [*map(_port_text, first.publish), *map(str, relayed_ranges(first))],
             "local_ports": list(map(_port_text, first.local_ports)),
             "copied": [{"source": str(each.source), "path": each.path} for each in copied],

@@ -74,7 +74,8 @@ def remove(
     """Take an app down. Repeating an interrupted removal completes it."""
     if removal.losses and not yes:
         raise UsageError(f"this would delete {', '.join(removal.losses)}; nothing was changed", hint="confirm it with yes=True")
-    await_update(session, report := Reporter(on_progress))
+    report = Reporter(on_progress)
+    await_update(session, report)
     observed = session.observe()
     # An update changes only images, so what was confirmed still holds.
     newer = [each for each in observed.releases if each.number > removal.observed.number]
@@ -104,11 +105,12 @@ def removal_request(
 
 def start_removal(session: AppSession, report: Reporter, request: RemovalRequest, observed: Observed) -> None:
     """Sign a removal, unless the nodes are carrying it out already, and follow it to its end."""
-    if (running := running_change(session, KIND, RemovalRequest)) and running[1] == request:
+    running = running_change(session, KIND, RemovalRequest)
+    if running and running[1] == request:
         attach(session, report, running[0])
         return
     is_whole = request.services is None
-    if not is_whole and (other := get_workflow(session.api, session.owner, change_name(session.name))) and other.is_active:
+    if not is_whole and _has_active_change(session):
         # A new workflow would end that change halfway.
         take_down(session, report, request)
         return
@@ -124,3 +126,8 @@ def start_removal(session: AppSession, report: Reporter, request: RemovalRequest
         only_on=restriction_of([vm.spec for vm in observed.members()]),
         is_exclusive=is_whole,
     )
+
+
+def _has_active_change(session: AppSession) -> bool:
+    workflow = get_workflow(session.api, session.owner, change_name(session.name))
+    return workflow is not None and workflow.is_active

@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
 from typing import Literal, Protocol, cast
 
 from msgspec import UNSET
@@ -128,7 +127,9 @@ class Source:
         """`copy`, `pull` or `build`; empty if the image exists."""
         if self.base is not None:
             return ""
-        return "copy" if self.local else "pull" if self.build is None else "build"
+        if self.local:
+            return "copy"
+        return "pull" if self.build is None else "build"
 
     def resolved(self) -> Resolved:
         """Return what the release needs. An image that does not exist yet has a placeholder as its digest."""
@@ -155,8 +156,13 @@ class Source:
         return is_grouped(self.service) or keeps_data(release_service(self.service, self.resolved()).spec)
 
     def _architectures(self) -> Iterable[str]:
-        expected = (self.choice.architectures[0], *(self.choice.offered if self.wants_all else ()))
-        return map(architecture_in, self.bases) if self.bases else dict.fromkeys(expected)
+        """Return the architectures of its images, or those that it is expected to get."""
+        if self.bases:
+            return map(architecture_in, self.bases)
+        expected = [self.choice.architectures[0]]
+        if self.wants_all:
+            expected += self.choice.offered
+        return dict.fromkeys(expected)
 
 
 class Sources:
@@ -207,9 +213,11 @@ class Sources:
 
     def has_own_init(self, digest: str, process: ProcessSpec | None) -> bool:
         """Whether a service may start an init system. `digest` is empty if its image is not known yet."""
-        process, image = process or ProcessSpec(), self._describe(digest) if digest else None
+        process = process or ProcessSpec()
+        image = self._describe(digest) if digest else None
         own = image["config"]["entrypoint"] if image and "config" in image and process.entrypoint is None else []
-        return not INITS.isdisjoint([*(process.entrypoint or process.args or ())[:1], *own[:1]])
+        command = process.entrypoint or process.args or ()
+        return not INITS.isdisjoint([*command[:1], *own[:1]])
 
     def has_modules(self, digest: str) -> bool:
         """Whether a stored image has the kernel's optional modules."""
@@ -225,8 +233,9 @@ class Sources:
 
         # Further services with the same image find it made.
         first: dict[str, Source] = {}
-        for source in (each for each in self.by_service.values() if each.work == "pull"):
-            first.setdefault(source.digest, source)
+        for source in self.by_service.values():
+            if source.work == "pull":
+                first.setdefault(source.digest, source)
         pulls = BackgroundPulls({each.service.name: partial(pull, each) for each in first.values()}, self._nodes)
         lacking = dict(self.by_service)
 
@@ -259,18 +268,19 @@ class Sources:
 
     def make(self, source: Source, reporter: Reporter) -> list[FoundImage]:
         """Pull or build a service's images, and return the best one first. Services with the same source share them."""
-        name, session = source.service.name, self._images.needing(source.choice.needs)
+        session = self._images.needing(source.choice.needs)
         first = self._make(source, session, reporter)
         if not source.wants_all or len(source.choice.offered) < 2 or dataclasses.replace(source, bases=[first]).keeps_data():
             return [first]
 
         def note(line: ProgressLine) -> None:
-            reporter("note", name, line.text)
+            reporter("note", source.service.name, line.text)
 
         return _alike([first, *other_architectures(session, first, lambda each: self._make(source, each, reporter), note)])
 
     def _make(self, source: Source, session: ImageSession, reporter: Reporter) -> FoundImage:
-        service, architecture = source.service, session.choice().architectures[0]
+        service = source.service
+        architecture = session.choice().architectures[0]
         key = source.local.key if source.local else source.digest
         if (image := self._made.get((key, architecture))) is not None:
             return image
@@ -291,10 +301,14 @@ class Sources:
 
     def _add_layers(self, source: Source, reporter: Reporter) -> None:
         self._find_layers(source)
+        if not source.copies.needs_layer:
+            return
         name = source.service.name
         done = "copied its files into its image" if source.copies.layer_parts else "added kernel modules to its image"
-        for base in [each for each in source.bases if source.copies.needs_layer and each["digest"] not in source.layered]:
-            architecture, is_other = architecture_in(base), base is not source.base
+        without_layer = [each for each in source.bases if each["digest"] not in source.layered]
+        for base in without_layer:
+            architecture = architecture_in(base)
+            is_other = base is not source.base
             try:
                 done_text = f"{done} for {architecture}" if is_other else done
                 with reporter.task(name, done_text, awaited=f"the files of {name}") as on_line:
@@ -318,7 +332,8 @@ class Sources:
             return self._find(service, build=True, pull=None)
 
     def _with_present_image(self, service: ServiceDefinition) -> Source:
-        source, vm = self._find(service, build=False, pull=None), self._observed.app_vm
+        source = self._find(service, build=False, pull=None)
+        vm = self._observed.app_vm
         if vm is not None and architecture_of(vm.spec) == source.choice.architectures[0]:
             same = (each.source for each in self._earlier(service.name) if each.spec.image == vm.spec.image)
             bases = self._describe_all(images_of(vm.spec), images_of(vm.spec))
@@ -341,22 +356,37 @@ class Sources:
         return choose(self._nodes, self._here, needs)
 
     def _find(self, service: ServiceDefinition, *, build: bool, pull: Pull | None) -> Source:
-        signer, policy = self._session.signer, pull or service.pull
-        # A worker often names the image that another service builds.
-        builds = (other.build for other in self._app.services if other.image and other.image == service.image)
-        recipe = service.build or next(filter(None, builds), None)
-        guest, used_bytes = service.fields.get("guest"), sum(len(file.content) for file in service.private.files)
+        """Return a service's source, with those of its images that exist already."""
+        source = self._new_source(service)
+        if (kept := self._kept.get(service.name)) is not None:
+            source.digest = kept.source
+            source.bases = self._describe_all(kept.bases, kept.bases)
+        elif (local := self._local_images.get(service.name)) is not None:
+            source.local = local
+            source.previous = cast("FoundImage", {"digest": "", "volumes": list(local.volumes)})
+            source.bases = [image for (key, _), image in self._made.items() if key == local.key][:1]
+        else:
+            self._find_bases(source, build=build, policy=pull or service.pull)
+        self._find_layers(source)
+        return source
+
+    def _new_source(self, service: ServiceDefinition) -> Source:
+        """Return a service's source without images: its copied files, its secrets, and the architectures that suit it."""
+        signer = self._session.signer
+        recipe = self._build_of(service)
+        guest = service.fields.get("guest")
         needs_modules = service.needs_modules and not is_grouped(service)
         obstacle = self._why_no_modules(service) if needs_modules else ""
         copies = prepare_copied(
             service.copied,
-            used_bytes=used_bytes,
+            used_bytes=sum(len(file.content) for file in service.private.files),
             needs_nfs=bool(guest and guest.shared and not service.container),
             needs_modules=needs_modules and not obstacle,
         )
         private = replace(service.private, files=(*service.private.files, *copies.private_files))
         unlabelled = replace(private, labels=UNSET, exposed_ports=UNSET)
-        salt, label = source_salt(signer.key), f"{self._app.name}/{service.name}"
+        salt = source_salt(signer.key)
+        label = f"{self._app.name}/{service.name}"
         # The content of an app VM's image comes with Formation.
         version = __version__.encode() if "is_app_vm" in service.fields else b""
         try:
@@ -377,35 +407,45 @@ class Sources:
                 source.choice.check("it")
         except (UsageError, NotFoundError, ConflictError) as exc:
             raise type(exc)(f"{service.location}: service {service.name}: {exc.message}", hint=exc.hint) from exc
-        if (kept := self._kept.get(service.name)) is not None:
-            source.digest, source.bases = kept.source, self._describe_all(kept.bases, kept.bases)
-            self._find_layers(source)
-            return source
-        if (local := self._local_images.get(service.name)) is not None:
-            source.local, source.previous = local, cast("FoundImage", {"digest": "", "volumes": list(local.volumes)})
-            source.bases = [image for (key, _), image in self._made.items() if key == local.key][:1]
-            self._find_layers(source)
-            return source
-        is_forced = (build or service.pull == "build") if recipe else policy == "always"
-        if recipe is None and (built := self._built_by_inactive(service, source.digest)):
-            source.digest, is_forced = built, False
+        return source
+
+    def _build_of(self, service: ServiceDefinition) -> Build | None:
+        """Return how a service's image is built. A worker often names the image that another service builds."""
+        if service.build or not service.image:
+            return service.build
+        for other in self._app.services:
+            if other.build and other.image == service.image:
+                return other.build
+        return None
+
+    def _find_bases(self, source: Source, *, build: bool, policy: str) -> None:
+        """Give a source the account's own or its pinned images, unless it must be pulled or built again."""
+        service = source.service
+        if source.build:
+            is_forced = build or service.pull == "build"
+        elif built := self._built_by_inactive(service, source.digest):
+            source.digest = built
+            is_forced = False
+        else:
+            is_forced = policy == "always"
         if not is_forced:
-            source.bases = ([] if recipe else self._own_variants(source)) or self._pinned(source)
-        if source.base is None and recipe is None and policy == "never":
+            own = [] if source.build else self._own_variants(source)
+            source.bases = own or self._pinned(source)
+        if source.base is not None:
+            return
+        if source.build is None and policy == "never":
             raise NotFoundError(
                 f"service {service.name}: the cluster does not have {service.image}, and its pull policy is never",
                 hint="formation up --pull missing",
             )
-        if source.base is None:
-            last = next((each for each in self._earlier(service.name) if each.name == service.name), None)
-            with suppress(UnavailableError):
-                source.previous = self._describe(last.base_image or last.spec.image) if last else None
-        self._find_layers(source)
-        return source
+        last = next((each for each in self._earlier(service.name) if each.name == service.name), None)
+        with suppress(UnavailableError):
+            source.previous = self._describe(last.base_image or last.spec.image) if last else None
 
     def _why_no_modules(self, service: ServiceDefinition) -> str:
         """The modules are a part of the image, which a VM with snapshots cannot change."""
-        for spec in (vm.spec for vm in self._observed.members(service.name)):
+        for vm in self._observed.members(service.name):
+            spec = vm.spec
             if spec.snapshots and not spec.runs_in and not self.has_modules(spec.image):
                 return (
                     f"{service.name} gets no TUN, WireGuard, netfilter or FUSE while it has snapshots; "
@@ -427,15 +467,18 @@ class Sources:
     def _pinned(self, source: Source) -> list[FoundImage]:
         """Return the newest images of this source that suit. They do not if only nodes of another architecture are up."""
         choice = source.choice
-        staged = {
-            architecture_in(each): each["digest"] for each in map(self._describe, self._staged.get(source.digest, ())) if each
-        }
-        for digests in (staged, *(each.bases for each in self._earlier(source.service.name) if each.source == source.digest)):
+        staged = {}
+        for digest in self._staged.get(source.digest, ()):
+            if image := self._describe(digest):
+                staged[architecture_in(image)] = image["digest"]
+        released = [each.bases for each in self._earlier(source.service.name) if each.source == source.digest]
+        for digests in (staged, *released):
             names = [name for name in choice.architectures if name in digests]
             if source.service.container and not self._observed.members(source.service.name):
                 names = [name for name in names if name == choice.architectures[0]]
             is_usable = names and (names[0] in choice.live or choice.architectures[0] not in choice.live)
-            if is_usable and (bases := self._describe_all(names, digests)):
+            bases = self._describe_all(names, digests) if is_usable else []
+            if bases:
                 return bases
         return []
 
@@ -444,7 +487,8 @@ class Sources:
         found: list[FoundImage] = []
         for name in architectures:
             try:
-                found += filter(None, [self._describe(digests[name])])
+                if image := self._describe(digests[name]):
+                    found.append(image)
             except UnavailableError:
                 if not found:
                     raise
@@ -452,13 +496,23 @@ class Sources:
         return _alike(found)
 
     def _find_layers(self, source: Source) -> None:
-        for base in source.bases if source.copies.needs_layer else ():
-            name, key = architecture_in(base), (base["digest"], source.copies.layer_digest)
-            earlier = (each for each in self._earlier(source.service.name) if (each.bases.get(name), each.copied) == key)
-            for digest in () if base["digest"] in source.layered else (images_of(each.spec)[name] for each in earlier):
+        """Give a source the stored images in which earlier releases have added the same files to its bases."""
+        if not source.copies.needs_layer:
+            return
+        for base in source.bases:
+            if base["digest"] in source.layered:
+                continue
+            for digest in self._earlier_layers(source, base):
                 if self._is_stored(digest, must_be_readable=base is source.base):
                     source.layered[base["digest"]] = digest
                     break
+
+    def _earlier_layers(self, source: Source, base: FoundImage) -> Iterator[str]:
+        """Yield the digests of the released images that consist of this base and the source's copied files."""
+        architecture = architecture_in(base)
+        for service in self._earlier(source.service.name):
+            if service.bases.get(architecture) == base["digest"] and service.copied == source.copies.layer_digest:
+                yield images_of(service.spec)[architecture]
 
     def _is_stored(self, digest: str, *, must_be_readable: bool) -> bool:
         try:
@@ -471,17 +525,21 @@ class Sources:
         service, choice = source.service, source.choice
         if (found := self.own_image(service.image)) is None:
             return []
-        variants, what = variants_in(found), f"service {service.name}: image {service.image}"
-        running = {digest for each in islice(self._earlier(service.name), 1) for digest in each.bases.values()}
+        variants = variants_in(found)
+        digests = {name: each["digest"] for name, each in variants.items()}
+        what = f"service {service.name}: image {service.image}"
         try:
             names = choice.among(what, variants)
         except ConflictError:
             # What runs already may go on running.
-            if not (names := tuple(name for name in choice.architectures if variants.get(name, {}).get("digest") in running)):  # type: ignore[call-overload]
+            newest = next(self._earlier(service.name), None)
+            running = set(newest.bases.values()) if newest else set()
+            names = tuple(name for name in choice.architectures if digests.get(name) in running)
+            if not names:
                 raise
         source.is_own = True
         source.notes += [outdated_text(what, name, variants) for name in names if variants[name]["is_outdated"]]
-        return self._describe_all(names, {name: each["digest"] for name, each in variants.items()})
+        return self._describe_all(names, digests)
 
     def own_image(self, reference: str) -> FoundImage | None:
         """Return the account's own image of this name or tag. As in Docker, it takes precedence over a registry's."""
@@ -519,4 +577,8 @@ def _naming(source: Source) -> Iterator[None]:
 
 def _alike(images: list[FoundImage]) -> list[FoundImage]:
     """Leave out the images that declare other things than the first."""
-    return [each for each in images if all(each.get(key) == images[0].get(key) for key in _SHARED_KEYS)]
+    return [each for each in images if _shared_settings(each) == _shared_settings(images[0])]
+
+
+def _shared_settings(image: FoundImage) -> list[object]:
+    return [image.get(key) for key in _SHARED_KEYS]

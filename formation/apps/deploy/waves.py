@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from itertools import chain
 
 from formation.apps.deploy.proposal import AppPlan
 from formation.apps.deploy.sources import Sources
@@ -30,6 +31,7 @@ from formation.client.vms.private import send_secrets
 from formation.client.volumes import Volumes
 from formation.core.app import AppRecord, Outcome, is_auxiliary
 from formation.core.errors import FormationError, error_from_code
+from formation.core.spec import VmSpec
 from formation.core.spec.access import required_access
 from formation.core.units import format_names
 
@@ -87,7 +89,8 @@ class Waves:
         has_orphans = Volumes(session.api, lambda: session.signer).orphans()
         if plan.problems or plan.losses or has_orphans or not self._suits_all(placement, whole):
             return
-        new = [each.name for each in part.services if each.name not in self.started and not is_auxiliary(each.spec)]
+        own = [each.name for each in part.services if not is_auxiliary(each.spec)]
+        new = [name for name in own if name not in self.started]
         self._report("note", "", f"starting {_listed(new)} while pulling for {_listed(lacking)}")
         for name in sorted(names - self.started):
             send_secrets(session.api, sources.by_service[name].secrets, sources.by_service[name].only_on)
@@ -96,7 +99,8 @@ class Waves:
     def check(self, app: AppRecord | None) -> None:
         """Raise `SupersededError` unless the app is as the waves have left it."""
         found = [(each.created_ms, each.outcome) for each in app.releases] if app else []
-        if found != ([(self._created_ms, Outcome.APPLYING)] if self.started else []):
+        expected = [(self._created_ms, Outcome.APPLYING)] if self.started else []
+        if found != expected:
             name = self._session.name
             message = f"{name} was deployed or taken down by another command meanwhile, so this command stopped"
             raise SupersededError(message, hint=f"formation app history {name}")
@@ -112,7 +116,8 @@ class Waves:
             abandon(self._session)
             if not isinstance(exc, FormationError):
                 raise
-            cause, name = exc.message.removesuffix("; nothing was changed"), self._session.name
+            cause = exc.message.removesuffix("; nothing was changed")
+            name = self._session.name
             state = f"Only a part of {name} was started. Run the command again to complete it, or formation down -p {name}."
             raise error_from_code(exc.code, f"{cause}\n{state}", exc.hint) from exc
 
@@ -126,8 +131,8 @@ class Waves:
 
     def _suits_all(self, placement: Placement, whole: Target) -> bool:
         """Whether the rest can follow a wave to any of its nodes. They place it without knowing the pending services."""
-        nodes = {node for each in placement.values() for node in each}
-        if len(nodes) > 1 and any(any(required_access(each.spec)) for each in whole.services):
+        nodes = set(chain.from_iterable(placement.values()))
+        if len(nodes) > 1 and any(_needs_permissions(each.spec) for each in whole.services):
             return False
         return all(nodes.issubset(each) for each in self._shown.release.placement.values())
 
@@ -136,13 +141,18 @@ class Waves:
         self._heartbeat.beat()
         session.submit(event_of(part, observed, session.signer.key, origin=self._shown.release.origin), session.owner)
         self.started = frozenset(each.name for each in part.services)
-        if not self._created_ms and (app := get_app(session.api, session.owner, session.name)):
-            self._created_ms = app.releases[0].created_ms
+        if not self._created_ms:
+            app = get_app(session.api, session.owner, session.name)
+            self._created_ms = app.releases[0].created_ms if app else 0
         try:
             self._deployer.apply(plan)
         except ServiceError:
             # The deployer has reported it. The rollout tries again, and records the outcome.
             self.is_possible = False
+
+
+def _needs_permissions(spec: VmSpec) -> bool:
+    return any(required_access(spec))
 
 
 def _listed(names: Collection[str]) -> str:

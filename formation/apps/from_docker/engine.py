@@ -40,10 +40,12 @@ class Docker:
     def inventory(self, project: str) -> Inventory:
         """Read the containers, volumes and networks."""
         containers = self.containers()
+        own = tuple(each for each in containers if each.project == project)
+        others = tuple(each for each in containers if each.project != project)
         return Inventory(
             project=project,
-            containers=tuple(each for each in containers if each.project == project),
-            others=tuple(each for each in containers if each.project != project),
+            containers=own,
+            others=others,
             volumes={each.name: each for each in self._list("volume", list[Volume])},
             sizes_bytes=self._volume_sizes(),
             networks={each.name: each for each in self._list("network", list[Network])},

@@ -73,7 +73,8 @@ class Move:
 
     def _run(self, shown: AppPlan, *, yes: bool, timeout_s: float | None, on_progress: OnProgress | None) -> tuple[int, bool]:
         """Move the project from the beginning."""
-        report, app = Reporter(on_progress), self.containers.app
+        report = Reporter(on_progress)
+        app = self.containers.app
 
         def deploy(stopped: frozenset[str]) -> int:
             assert ready.files is not None
@@ -86,9 +87,8 @@ class Move:
             ready, observed = made_ready(self.session, shown, report, yes=yes)
             former = self._former_containers()
             self._write(MoveRecord(phase="copying", release=observed.number + 1, containers=former, volumes=tuple(self.filled)))
-            with self._undone_on_failure(
-                on_progress, new_volumes=[name for name in self.filled if name not in observed.volumes]
-            ):
+            new_volumes = [name for name in self.filled if name not in observed.volumes]
+            with self._undone_on_failure(on_progress, new_volumes=new_volumes):
                 self._prepare_volumes(shown, on_progress)
                 self._stop_containers(report)
                 deploy(stopped=frozenset(service.name for service in app.services))
@@ -126,7 +126,8 @@ class Move:
         with ExitStack() as stack:
             # Some network file systems cannot lock a directory.
             with suppress(OSError):
-                stack.callback(os.close, fd := os.open(self.containers.app.directory or ".", os.O_RDONLY))
+                fd = os.open(self.containers.app.directory or ".", os.O_RDONLY)
+                stack.callback(os.close, fd)
                 try:
                     fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 except BlockingIOError:
@@ -141,14 +142,15 @@ class Move:
         if {each.id for each in containers} != {each.id for each in self.inventory.containers}:
             raise ConflictError("Docker has other containers than when this plan was made; nothing was changed", hint=_AGAIN)
         earlier = self.record.containers if self.record and self.record.phase in ("copying", "starting") else {}
-        return {
-            each.id: FormerContainer(
-                was_running=each.state.running or (each.id in earlier and earlier[each.id].was_running),
-                restart=earlier.get(each.id, each).restart,
-                started_at=each.state.started_at,
+        former = {}
+        for container in containers:
+            before = earlier.get(container.id)
+            former[container.id] = FormerContainer(
+                was_running=container.state.running or (before is not None and before.was_running),
+                restart=container.restart if before is None else before.restart,
+                started_at=container.state.started_at,
             )
-            for each in containers
-        }
+        return former
 
     def _prepare_volumes(self, shown: AppPlan, on_progress: OnProgress | None) -> None:
         self._take_down(on_progress)
@@ -171,7 +173,8 @@ class Move:
         self._advance(containers={key: structs.replace(each, started_at=started.get(key, "")) for key, each in former})
 
     def _copy(self, copy: VolumeCopy, report: Reporter) -> None:
-        started_s, reader = time.monotonic(), f"formation-move-{self.session.name}"
+        started_s = time.monotonic()
+        reader = f"formation-move-{self.session.name}"
         try:
             with self.containers.docker.volume_archive(copy.source, copy.subpath, reader=reader) as file:
                 result = self._volumes.import_files(
@@ -224,7 +227,8 @@ class Move:
     def _undo(self, on_progress: OnProgress, new_volumes: Sequence[str]) -> str:
         """Go back to Docker, and say how that has ended."""
         assert self.record is not None
-        name, may_have_run = self.session.name, self.record.phase == "starting"
+        name = self.session.name
+        may_have_run = self.record.phase == "starting"
         Reporter(on_progress)("note", "", "going back to Docker")
         try:
             self._take_down(on_progress)

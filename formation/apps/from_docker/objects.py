@@ -115,12 +115,12 @@ class Container(_Object, frozen=True):
     @property
     def ports(self) -> list[tuple[str, int, str]]:
         """The address, number and transport of each fixed port that it publishes."""
-        return [
-            (binding.host_ip, int(binding.host_port), port.partition("/")[2] or "tcp")
-            for port, bindings in (self.host_config.port_bindings or {}).items()
-            for binding in bindings or ()
-            if binding.host_port.isdecimal()
-        ]
+        ports = []
+        for port, bindings in (self.host_config.port_bindings or {}).items():
+            transport = port.partition("/")[2] or "tcp"
+            fixed = [each for each in bindings or () if each.host_port.isdecimal()]
+            ports += [(each.host_ip, int(each.host_port), transport) for each in fixed]
+        return ports
 
 
 class Image(_Object, frozen=True):

@@ -42,7 +42,9 @@ def plan_move(session: AppSession, images: ImageSession, app: AppDefinition, req
     if app.is_selection or request.build or request.pull == "always" or request.recreated or request.stopped:
         message = "a move from Docker takes the whole project as it runs there"
         raise UsageError(message, hint="omit the services, --build, --pull and --force-recreate; update the app afterwards")
-    docker, observed, record = Docker(), session.observe(app), read_move(session)
+    docker = Docker()
+    observed = session.observe(app)
+    record = read_move(session)
     inventory = docker.inventory(app.project_names.project if app.project_names else app.name)
     request = replace(request, pull=request.pull or "missing")
     move = Move(session, images, Containers(docker, inventory.project, app), inventory, record)
@@ -59,8 +61,9 @@ def plan_move(session: AppSession, images: ImageSession, app: AppDefinition, req
             hint="to keep it, run docker compose stop and omit --from-docker; "
             f"to take Docker's data instead, first run formation down -p {app.name}",
         )
-    ports = frozenset(f"{port}/{kind}" for each in inventory.containers if each.state.running for _, port, kind in each.ports)
-    request = replace(request, local_images=find_images(docker, inventory, app), freed_ports=ports, is_move=True)
+    request = replace(
+        request, local_images=find_images(docker, inventory, app), freed_ports=_ports_in_use(inventory), is_move=True
+    )
     missing = {each.destination for each in named_copies(app, inventory)} - observed.volumes.keys()
     return _with_move(move, plan_files(session, images, _creating(app, missing), request))
 
@@ -82,20 +85,40 @@ def resumable_volumes(record: MoveRecord | None, inventory: Inventory, observed:
     return set(record.volumes) if is_untouched else set()
 
 
+def _ports_in_use(inventory: Inventory) -> frozenset[str]:
+    """Return the ports, such as `80/tcp`, that the project's running containers publish."""
+    ports: set[str] = set()
+    for container in inventory.containers:
+        if container.state.running:
+            ports |= {f"{port}/{transport}" for _, port, transport in container.ports}
+    return frozenset(ports)
+
+
+def _bind_mount_volumes(plan: AppPlan) -> set[str]:
+    """Return the volumes that get the files of a bind mount."""
+    volumes: set[str] = set()
+    for service in plan.target.services:
+        volumes |= {mount.volume for mount in service.bind_mounts or () if mount.volume}
+    return volumes
+
+
 def _with_move(move: Move, plan: AppPlan) -> AppPlan:
     """Add the move to the plan of an ordinary deployment."""
     assert plan.definition is not None
     # In the files' own volumes, the external ones are still marked.
-    app, inventory, observed = replace(plan.definition, volumes=move.containers.app.volumes), move.inventory, plan.observed
+    app = replace(plan.definition, volumes=move.containers.app.volumes)
+    inventory, observed = move.inventory, plan.observed
     copies = find_copies(app, inventory, {*plan.target.volumes, *plan.target.external_volumes})
     findings = survey(app, inventory, copies)
     with_data = {name for name, volume in observed.volumes.items() if volume.node_id or volume.written_ms}
-    foreign = with_data - {*observed.own_volumes, *(move.record.volumes if move.record else ())}
-    for copy in (each for each in copies if each.destination in foreign):
+    moved_before = move.record.volumes if move.record else ()
+    foreign = with_data - {*observed.own_volumes, *moved_before}
+    skipped = [each for each in copies if each.destination in foreign]
+    for copy in skipped:
         findings.questions.append(f"{copy.label} would not be copied, because the volume {copy.destination} has data already")
     copies = [each for each in copies if each.destination not in foreign]
-    sent = {each.volume for service in plan.target.services for each in service.bind_mounts or () if each.volume}
-    filled = sorted({each.destination for each in copies} | sent - foreign)
+    sent = _bind_mount_volumes(plan) - foreign
+    filled = sorted({each.destination for each in copies} | sent)
     resumed = resumable_volumes(move.record, inventory, observed)
     if outdated := sorted(with_data.intersection(filled) - resumed):
         names = format_names(outdated, count_max=NAMED_COUNT_MAX)
@@ -163,13 +186,16 @@ def _check_paths(app: AppDefinition, inventory: Inventory, findings: Findings) -
             findings.questions.append(f"Docker's {inventory.project} comes from {directory}, and may be another project")
         if (service := services.get(container.service)) is None:
             continue
-        for mount in (each for each in container.mounts or () if each.type == "bind" and each.is_writable):
+        for mount in container.mounts or ():
+            if mount.type != "bind" or not mount.is_writable:
+                continue
             text = f"{container.service} has {mount.source} at {mount.destination} in Docker"
             if (ours := service.bind_sources.get(mount.destination)) is None:
                 if _may_have_data(Path(mount.source)):
                     findings.questions.append(f"{text}, and would start without those files")
                 continue
-            content, theirs = content_of(ours), resolved(Path(mount.source))
+            content = content_of(ours)
+            theirs = resolved(Path(mount.source))
             text += f", and would get {ours}"
             if (content is Content.ABSENT and container.state.running) or (theirs != ours and content in _WITHOUT_FILES):
                 hint = "run this on Docker's machine, with the directory and variables that docker compose had"
@@ -183,10 +209,16 @@ def _may_have_data(path: Path) -> bool:
 
 
 def _unreadable_files(plan: AppPlan) -> Iterator[Problem]:
-    for tree in (each.local for each in plan.target.sends if each.local is not None):
-        files = (path for path, entry in tree.entries.items() if entry.is_file and not os.access(tree.path_of(path), os.R_OK))
-        # A file that the running service has just deleted is no obstacle.
-        if denied := [*tree.unreadable, *(path for path in files if os.path.lexists(tree.path_of(path)))]:
+    for send in plan.target.sends:
+        tree = send.local
+        if tree is None:
+            continue
+        denied = list(tree.unreadable)
+        for path, entry in tree.entries.items():
+            # A file that the running service has just deleted is no obstacle.
+            if entry.is_file and not os.access(tree.path_of(path), os.R_OK) and os.path.lexists(tree.path_of(path)):
+                denied.append(path)
+        if denied:
             error = denied_error(tree.path_of(min(denied)))
             yield Problem(error.message, error.hint)
 

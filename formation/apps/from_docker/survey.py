@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
 
-from formation.apps.from_docker.objects import Container, Inventory, Network, Volume
+from formation.apps.from_docker.objects import Container, Inventory, Network, Pool, Volume
 from formation.apps.planning.steps import Problem
 from formation.client.images.names import docker_reference
 from formation.compose.definition import AppDefinition, ServiceDefinition
@@ -84,7 +84,8 @@ def has_other_image(service: ServiceDefinition, container: Container) -> bool:
 
 def start_order(app: AppDefinition, containers: Sequence[Container]) -> list[list[Container]]:
     """Group containers so that each depends only on earlier groups. Those of unknown services come last."""
-    by_vm, depths = dict[str, int](), dict[str, int]()
+    by_vm: dict[str, int] = {}
+    depths: dict[str, int] = {}
     for service in app.services:
         below = (by_vm.get(each.name, 0) for each in service.fields.get("depends_on", ()))
         by_vm[service.fields["name"]] = depths[service.name] = 1 + max(below, default=0)
@@ -97,24 +98,36 @@ def start_order(app: AppDefinition, containers: Sequence[Container]) -> list[lis
 def separations(inventory: Inventory) -> Iterator[str]:
     """Name what stays in Docker and loses its connection to the project, as a reverse proxy does."""
     running = [each for each in inventory.others if each.state.running]
-    for network in sorted({name for each in inventory.containers for name in each.networks} - {"bridge"}):
+    for network in sorted(_networks_of(inventory.containers) - {"bridge"}):
         others = sorted({each.project or each.name for each in running if network in each.networks})
         if others and inventory.networks.get(network, Network(network)).driver in ("bridge", "overlay"):
             yield (
                 f"the network {network} is split until you also move {format_names(others, count_max=NAMED_COUNT_MAX)}: "
                 "a reverse proxy or database on one side does not serve the apps on the other"
             )
-    owners = {f"container:{key}": each.name for each in inventory.containers for key in (each.id, each.name)}
+    owners = {}
+    for container in inventory.containers:
+        for key in (container.id, container.name):
+            owners[f"container:{key}"] = container.name
     for other in running:
         if owner := owners.get(other.host_config.network_mode):
             yield f"the container {other.name} stays in Docker, and loses the network of {owner}"
 
 
+def _networks_of(containers: Iterable[Container]) -> set[str]:
+    networks: set[str] = set()
+    for container in containers:
+        networks |= container.networks
+    return networks
+
+
 def _check_services(app: AppDefinition, inventory: Inventory, findings: Findings) -> None:
     services = {service.name: service for service in app.services}
     updaters = app.project_names.left_out if app.project_names else ()
-    for container in (each for each in inventory.containers if each.service not in updaters):
+    for container in inventory.containers:
         name = container.service
+        if name in updaters:
+            continue
         if name in services and has_other_image(services[name], container):
             findings.questions.append(f"{name} has {container.config.image} in Docker, and would get {services[name].image}")
         elif container.state.running and name in app.inactive_services:
@@ -128,13 +141,14 @@ def _check_services(app: AppDefinition, inventory: Inventory, findings: Findings
 
 def _check_copies(app: AppDefinition, inventory: Inventory, copies: Sequence[VolumeCopy], findings: Findings) -> None:
     external = {volume.name: volume.origin for volume in app.volumes if volume.is_external}
+    running = [each for each in inventory.others if each.state.running]
     for copy in copies:
         volume = inventory.volumes[copy.source]
         if not volume.is_plain and volume.driver == "local" and copy.destination in external:
             findings.problems.append(_undefined_volume(external[copy.destination], volume))
         elif not volume.is_plain:
             findings.questions.append(f"Docker mounts {copy.label} from elsewhere, and the app would use a copy of it")
-        for other in (each for each in inventory.others if each.state.running):
+        for other in running:
             mounts = [mount for mount in other.volumes if mount.name == copy.source]
             if any(mount.is_writable for mount in mounts):
                 message = f"the container {other.name} is not part of the project, and can write to the volume {copy.label}"
@@ -149,8 +163,11 @@ def _check_left_volumes(inventory: Inventory, copied: Collection[str], findings:
     uncopied = {name for name in with_data if name not in copied}
     left = {name for name in uncopied if inventory.volumes[name].project == inventory.project}
     for container in inventory.containers:
-        for mount in (each for each in container.volumes if each.name in uncopied):
-            path, is_anonymous = mount.destination, _ID.fullmatch(mount.name)
+        for mount in container.volumes:
+            if mount.name not in uncopied:
+                continue
+            path = mount.destination
+            is_anonymous = _ID.fullmatch(mount.name)
             outer = [each for each in container.mounts or () if each != mount and is_at_or_below(path, each.destination)]
             if is_anonymous and outer:
                 message = f"Docker keeps {container.service}:{path} in a volume of its own, apart from {outer[0].destination}"
@@ -174,17 +191,18 @@ def _undefined_volume(key: str, volume: Volume) -> Problem:
 def _undefined_networks(app: AppDefinition, inventory: Inventory) -> Iterator[Problem]:
     """An external network would be created as an ordinary one, without an address on the LAN and with the internet."""
     for docker_name, name in app.docker_networks.items():
-        if name not in app.external_networks or (network := inventory.networks.get(docker_name)) is None:
+        network = inventory.networks.get(docker_name)
+        if network is None or name not in app.external_networks:
             continue
         members = [each for each in app.services if name in each.aliases]
         definition: dict[str, object] = {"name": docker_name}
         if network.driver in ("macvlan", "ipvlan") and not all(map(_is_on_lan, members)):
-            pools = [msgspec.structs.asdict(each).items() for each in network.ipam.config or ()]
-            ipam = {"config": [{key: value for key, value in pool if value} for pool in pools]}
+            ipam = {"config": [_pool_settings(pool) for pool in network.ipam.config or ()]}
             definition |= {"driver": network.driver, "driver_opts": network.options or {}, "ipam": ipam}
             kind = f"a {network.driver} network"
         elif network.internal and any(_gains_internet(each, inventory) for each in members):
-            definition["internal"], kind = True, "internal"
+            definition["internal"] = True
+            kind = "internal"
         else:
             continue
         yield Problem(
@@ -193,12 +211,17 @@ def _undefined_networks(app: AppDefinition, inventory: Inventory) -> Iterator[Pr
         )
 
 
+def _pool_settings(pool: Pool) -> dict[str, object]:
+    """Return an address pool as a Compose file writes it."""
+    return {key: value for key, value in msgspec.structs.asdict(pool).items() if value}
+
+
 def _is_on_lan(service: ServiceDefinition) -> bool:
     return any(each.permission.startswith(LAN_ADDRESS) for each in service.access)
 
 
 def _gains_internet(service: ServiceDefinition, inventory: Inventory) -> bool:
     guest = service.fields.get("guest")
-    joined = {name for each in inventory.containers if each.service == service.name for name in each.networks}
+    joined = _networks_of(each for each in inventory.containers if each.service == service.name)
     was_offline = all(name in inventory.networks and inventory.networks[name].internal for name in joined)
     return was_offline and not (guest and guest.is_offline)

@@ -156,12 +156,13 @@ class Apps:
         if options and isinstance(app, AppDefinition):
             raise UsageError(f"{min(options)} has no effect on an app that is already loaded", hint="pass it to load")
         definition = app if isinstance(app, AppDefinition) else self.load(app, **options)
-        names = [file_server.NAME, *(service.name for service in definition.services)]
+        if force_recreate is True:
+            force_recreate = [file_server.NAME, *(service.name for service in definition.services)]
         request = Request(
             build=build,
             pull=pull,
             may_remove_all=remove_orphans,
-            recreated=frozenset(names if force_recreate is True else force_recreate or ()),
+            recreated=frozenset(force_recreate or ()),
             stopped=frozenset(stopped),
             files_only=None if files_only is None else frozenset(files_only),
             prefer=prefer,
@@ -225,7 +226,8 @@ class Apps:
             number, has_changed = apply_plan(
                 session, plan, yes=yes, needs_backups=not ignore_backup_failure, timeout_s=timeout_s, on_progress=on_progress
             )
-        if (staged := StagedImages(self._api, session.signer, plan.name)).by_source:
+        staged = StagedImages(self._api, session.signer, plan.name)
+        if staged.by_source:
             staged.drop_deployed(release_in_use(self.history(plan.name)).services, fetched)
         if plan.updates is not None:
             apply_policy(session, Reporter(on_progress), plan.updates)
@@ -433,7 +435,11 @@ class Apps:
         """Ask the registries whether the tags of an app's images, or of all apps', have moved. Nothing is downloaded."""
         from formation.apps.updates.outdated import tag_statuses
 
-        return tuple(tag for app in ([self.get(name)] if name else self.list()) for tag in tag_statuses(self._images, app))
+        apps = (self.get(name),) if name else self.list()
+        tags: list[TagStatus] = []
+        for app in apps:
+            tags += tag_statuses(self._images, app)
+        return tuple(tags)
 
     def updates(self, name: str) -> UpdateStatus:
         """Return the policy of an app's unattended updates, what they last found, and their last result."""
@@ -553,7 +559,8 @@ class Apps:
 
         if plan.questions and not yes:
             raise UsageError(f"{'; '.join(plan.questions)}; nothing was changed", hint="confirm it with yes=True")
-        session, report = self._session(plan.name), Reporter(on_progress)
+        session = self._session(plan.name)
+        report = Reporter(on_progress)
 
         def report_urls() -> None:
             for each in self._deployment(session, 0, has_changed=True).urls:
@@ -616,7 +623,8 @@ class Apps:
         from formation.apps.clones.operations import clone_app
         from formation.apps.clones.sources import Past, Present
 
-        original, session, report = self._session(app), self._session(name), Reporter(on_progress)
+        original, session = self._session(app), self._session(name)
+        report = Reporter(on_progress)
 
         def find_source() -> Present | Past:
             if at is None and source is None and not machine:

@@ -29,10 +29,12 @@ _SIGNAL = f'read -r pid <{GUEST_HOME}/cgroup/service/cgroup.procs && kill -s "$1
 def stop_services(session: AppSession, services: Collection[str], report: Reporter) -> tuple[str, ...]:
     """Stop services, and return the names of those that were running."""
     await_update(session, report)
-    observed, started_s = session.observe(), time.monotonic()
+    observed = session.observe()
+    started_s = time.monotonic()
     plan = plan_stop(observed, selected(observed, services))
     Deployer(session, report, number=observed.number, is_removal=True).apply(plan)
-    names, now = tuple(each.name for each in plan.services if each.steps), session.observe()
+    names = tuple(each.name for each in plan.services if each.steps)
+    now = session.observe()
     for name in names:
         if late := [vm for vm in now.members(name) if vm.node_id and not vm.has_ended]:
             message = f"{late[0].spec.name} has not stopped yet: {late[0].reason or late[0].phase}"
@@ -54,8 +56,10 @@ def start_services(
     await_update(session, report)
     observed = session.observe()
     names = selected(observed, services)
-    if not is_restart and (missing := sorted(set(services) - names) or ([] if names else [session.name])):
-        raise NotFoundError(f"{missing[0]} has no VM to start", hint="create it: formation compose up -d")
+    missing = set(services) - names
+    if not is_restart and (missing or not names):
+        name = min(missing, default=session.name)
+        raise NotFoundError(f"{name} has no VM to start", hint="create it: formation compose up -d")
     if is_restart and not services:
         # Its clients would wait for it, and it has no settings that a restart could apply.
         names -= {service_of(vm.spec) for vm in observed.members() if is_auxiliary(vm.spec)}
@@ -80,11 +84,14 @@ def stopping_within(session: AppSession, services: Collection[str], timeout_s: i
 
     A node enforces the VM's own timeout, so this can only shorten it.
     """
+    if timeout_s is None:
+        yield
+        return
     changed = []
     try:
-        for vm in _running(session, services, wakes=False) if timeout_s is not None else ():
-            assert timeout_s is not None
-            name, own_s = service_of(vm.spec), stop_timeout_s(vm.spec.process)
+        for vm in _running(session, services, wakes=False):
+            name = service_of(vm.spec)
+            own_s = stop_timeout_s(vm.spec.process)
             if timeout_s > own_s:
                 report("warning", name, f"it is killed after {own_s} s; for {timeout_s} s, set its stop_grace_period")
             elif timeout_s < own_s:
@@ -99,25 +106,30 @@ def stopping_within(session: AppSession, services: Collection[str], timeout_s: i
         with suppress(FormationError):
             now = session.vms() if changed else {}
             for vm in changed:
-                if (same := now.get(vm.spec.name)) is not None and same.spec == vm.spec:
+                same = now.get(vm.spec.name)
+                if same is not None and same.spec == vm.spec:
                     _run_script(session, vm, _SET_TIMEOUT, str(stop_timeout_s(vm.spec.process)))
 
 
 def _running(session: AppSession, services: Collection[str], *, wakes: bool) -> list[ObservedVm]:
     """Return the VMs whose guests can run a command. An app VM or a file server counts only if it is named."""
-    return [
-        vm
-        for vm in session.observe().members()
-        if (service_of(vm.spec) in services if services else not is_auxiliary(vm.spec))
-        and vm.spec.desired is Desired.RUNNING
-        and vm.phase in (VmPhase.BOOTING, VmPhase.RUNNING)
-        and not vm.is_waiting
-        and (wakes or not vm.record.status.is_asleep)
-    ]
+    members = session.observe().members()
+    if services:
+        chosen = [vm for vm in members if service_of(vm.spec) in services]
+    else:
+        chosen = [vm for vm in members if not is_auxiliary(vm.spec)]
+    return [vm for vm in chosen if _can_run_commands(vm, wakes=wakes)]
+
+
+def _can_run_commands(vm: ObservedVm, *, wakes: bool) -> bool:
+    if vm.spec.desired is not Desired.RUNNING or vm.phase not in (VmPhase.BOOTING, VmPhase.RUNNING):
+        return False
+    return not vm.is_waiting and (wakes or not vm.record.status.is_asleep)
 
 
 def _run_script(session: AppSession, vm: ObservedVm, script: str, argument: str) -> None:
-    vm_id, program = vm.record.vm_id, Program(arguments=(BUSYBOX, "sh", "-c", script, "sh", argument))
+    vm_id = vm.record.vm_id
+    program = Program(arguments=(BUSYBOX, "sh", "-c", script, "sh", argument))
     done = run_program(session.api, vm_id, program, permit=session.permit("vm.exec", vm_id))
     if done.status:
         cause = done.errors.decode(errors="replace").strip()[:200] or "its service is not running"

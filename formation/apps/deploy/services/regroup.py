@@ -49,16 +49,19 @@ class Regroup:
     def __init__(self, session: AppSession, images: ImageSession, *, separates: bool) -> None:
         self._session, self._images, self._separates = session, images, separates
         self._observed = observed = session.observe()
-        if not (releases := list(filter(has_run, observed.releases))):
+        releases = [each for each in observed.releases if has_run(each)]
+        if not releases:
             raise NotFoundError(f"there is no app named {session.name}", hint="formation app list")
         if observed.releases[-1].outcome is Outcome.REMOVED:
             raise ConflictError(f"cannot regroup {session.name}: it is down", hint="deploy it first: formation up")
         if releases[-1].pending_services:
             raise ConflictError(f"cannot regroup {session.name}: it is only partly deployed", hint="complete it: formation up")
-        if not separates and (older := observed.nodes_without_app_vms):
+        older = observed.nodes_without_app_vms
+        if older and not separates:
             message = f"an app VM needs version {Capability.APP_VMS.since} on every node, but {older[0]} has an older one"
             raise ConflictError(message, hint="upgrade it; formation node list shows the versions")
-        self._release, self._location = releases[-1], Location(Path(session.name), 0)
+        self._release = releases[-1]
+        self._location = Location(Path(session.name), 0)
         self._before = {each.name: each for each in self._release.services}
         self._report: Reporter | None = None
         """Set once the plan is being applied. Until then, no image is made."""
@@ -76,23 +79,15 @@ class Regroup:
         return self._plan().without_questions(self._shown_questions)
 
     def _plan(self) -> AppPlan:
-        session, observed, regrouping = self._session, self._observed, Regrouping(self._release.services)
-        if self._separates:
-            services = list(map(self._with_layer, regrouping.separate(self._new_server)))
-        else:
-            sources = self._sources()
-            inits = [name for name, each in self._before.items() if sources.has_own_init(each.spec.image, each.spec.process)]
-            equipped = [name for name, each in self._before.items() if sources.has_modules(each.spec.image)]
-            gathered = regrouping.gather(self._new_app_vm, with_own_init=inits, with_modules=equipped)
-            services = list(map(_without_layer, gathered))
-            if any(options_of(each.spec).needs_modules for each in services):
-                services = [
-                    self._equip(each) if each.spec.is_app_vm and each.name not in equipped else each for each in services
-                ]
+        session, observed = self._session, self._observed
+        regrouping = Regrouping(self._release.services)
+        services = self._separated(regrouping) if self._separates else self._gathered(regrouping)
         if tuple(services) != self._release.services:
             regrouping.notes.append("the volumes are backed up first; as in an update, services lose what they wrote elsewhere")
-            regrouping.notes += [] if self._separates else [_PRIVILEGES_NOTE]
-        target, origin = self._target(services, regrouping.notes), observed.releases[-1].origin
+            if not self._separates:
+                regrouping.notes.append(_PRIVILEGES_NOTE)
+        target = self._target(services, regrouping.notes)
+        origin = observed.releases[-1].origin
         # This checks that the release is valid.
         event_of(target, observed, session.signer.key, origin=origin)
         plan, placement = plan_with_placement(session, target, observed)
@@ -104,19 +99,40 @@ class Regroup:
             release=PlannedRelease(observed=observed, target=target, plan=plan, placement=placement, origin=origin),
         )
 
+    def _separated(self, regrouping: Regrouping) -> list[ServiceRelease]:
+        """Return the services in VMs of their own."""
+        return [self._with_layer(each) for each in regrouping.separate(self._new_server)]
+
+    def _gathered(self, regrouping: Regrouping) -> list[ServiceRelease]:
+        """Return the services as containers, with an app VM that has the kernel modules which they need."""
+        sources = self._sources()
+        inits = [name for name, each in self._before.items() if sources.has_own_init(each.spec.image, each.spec.process)]
+        equipped = [name for name, each in self._before.items() if sources.has_modules(each.spec.image)]
+        gathered = regrouping.gather(self._new_app_vm, with_own_init=inits, with_modules=equipped)
+        services = [_without_layer(each) for each in gathered]
+        if any(options_of(each.spec).needs_modules for each in services):
+            for index, service in enumerate(services):
+                if service.spec.is_app_vm and service.name not in equipped:
+                    services[index] = self._equip(service)
+        return services
+
     def _target(self, services: Sequence[ServiceRelease], notes: Sequence[str]) -> Target:
         observed = self._observed
         networks = tuple(dict.fromkeys((*self._release.networks, file_server.network_of(observed.name))))
-        known = {each.name for each in (*self._release.services, *(observed.applied.services if observed.applied else ()))}
+        known = {each.name for each in self._release.services}
+        if observed.applied:
+            known |= {each.name for each in observed.applied.services}
         orphans = {service_of(vm.spec) for vm in observed.members() if not is_auxiliary(vm.spec)} - known
         target = target_of_release(
             replace(self._release, services=tuple(services), networks=networks), observed, untouched=orphans
         )
         succeeded = target.succeeded | {each.name for each in services if self._has_succeeded(each)}
         if self._release.outcome is not Outcome.APPLIED:
-            stopped, needed = frozenset(left_stopped(self._session)), set[str]()
+            stopped = frozenset(left_stopped(self._session))
+            needed = set[str]()
         else:
-            stopped, needs = self._stopped() - succeeded, dependencies_of(observed)
+            stopped = self._stopped() - succeeded
+            needs = dependencies_of(observed)
             # A new VM or container waits for its dependencies without a limit.
             needed = reachable(needs.keys() - stopped - succeeded, needs) & stopped
         started = (f"{name} is stopped, but starts because a running service depends on it" for name in sorted(needed))
@@ -130,26 +146,32 @@ class Regroup:
 
     def _volume_questions(self) -> Iterator[str]:
         """Yield a question for each named volume that a service has although no release gives it that."""
-        services = (each for release in self._observed.releases for each in release.services)
-        released = {(each.name, name) for each in services for name in volume_paths(each.spec)}
-        for spec in (vm.spec for vm in self._observed.members() if not is_auxiliary(vm.spec)):
-            for name in sorted(volume_paths(spec).keys() & self._observed.volumes.keys()):
-                if service_of(spec) in self._before and (service_of(spec), name) not in released:
-                    yield (
-                        f"{spec.name} would start without volume {name}, which was attached by hand "
-                        "(to keep it, mount it in the Compose file as an external volume, and run formation up first)"
-                    )
+        for vm in self._observed.members():
+            service = service_of(vm.spec)
+            if is_auxiliary(vm.spec) or service not in self._before:
+                continue
+            attached = volume_paths(vm.spec).keys() & self._observed.volumes.keys()
+            for name in sorted(attached - self._released_volumes(service)):
+                yield (
+                    f"{vm.spec.name} would start without volume {name}, which was attached by hand "
+                    "(to keep it, mount it in the Compose file as an external volume, and run formation up first)"
+                )
+
+    def _released_volumes(self, name: str) -> set[str]:
+        """Return the volumes that any release has given a service."""
+        volumes: set[str] = set()
+        for release in self._observed.releases:
+            for service in release.services:
+                if service.name == name:
+                    volumes.update(volume_paths(service.spec))
+        return volumes
 
     def _has_succeeded(self, job: ServiceRelease) -> bool:
         """Whether a job is one of the last applied release. After an interruption, its VM no longer shows its success."""
         applied = self._observed.applied
         if job.spec.job is None or job.spec.job.schedule or applied is None or applied.number == self._release.number:
             return False
-        return any(
-            (each.name, each.spec.secrets, each.spec.process) == (job.name, job.spec.secrets, job.spec.process)
-            and job.bases.items() <= each.bases.items()
-            for each in applied.services
-        )
+        return any(_is_same_job(job, applied=each) for each in applied.services)
 
     def _new_app_vm(self, architecture: str) -> ServiceRelease:
         return self._built(app_vm_service(self._session.name, self._location, {}, taken=self._before), architecture)
@@ -175,7 +197,8 @@ class Regroup:
         return Sources(self._session, self._images, app, self._observed, build=False, pull=None)
 
     def _with_layer(self, service: ServiceRelease) -> ServiceRelease:
-        spec, before = service.spec, self._before.get(service.name, service)
+        spec = service.spec
+        before = self._before.get(service.name, service)
         layer = prepare_copied(
             (), needs_nfs=bool(spec.guest and spec.guest.shared), needs_modules=options_of(before.spec).needs_modules
         )
@@ -192,6 +215,13 @@ class Regroup:
             base_image=service.base_image or spec.image,
             copied=service.copied or layer.layer_digest,
         )
+
+
+def _is_same_job(job: ServiceRelease, *, applied: ServiceRelease) -> bool:
+    """Whether a job runs the same process, with the same secrets and images, as a service of the applied release."""
+    if (job.name, job.spec.secrets, job.spec.process) != (applied.name, applied.spec.secrets, applied.spec.process):
+        return False
+    return job.bases.items() <= applied.bases.items()
 
 
 def _without_layer(service: ServiceRelease) -> ServiceRelease:

@@ -33,12 +33,12 @@ class Upgrade:
     def pull(self, *, only_missing: bool, ignore_buildable: bool, ignore_failures: bool) -> dict[str, str]:
         """Pull the images. One failure does not stop the others."""
         sources = self._sources(is_forced=not only_missing)
-        groups = {
-            group[0].service.name: group
-            for group in self._distinct(sources)
-            if self._is_pulled(sources, group[0], ignore_buildable=ignore_buildable)
-        }
-        pulled, failures = dict[str, str](), list[FormationError]()
+        groups: dict[str, list[Source]] = {}
+        for group in self._distinct(sources):
+            if self._is_pulled(sources, group[0], ignore_buildable=ignore_buildable):
+                groups[group[0].service.name] = group
+        pulled: dict[str, str] = {}
+        failures: list[FormationError] = []
 
         def pull(group: Sequence[Source], on_progress: OnProgress) -> dict[str, list[FoundImage]]:
             return {each.service.name: self._pull(sources, each, Reporter(on_progress)) for each in group}
@@ -60,7 +60,8 @@ class Upgrade:
 
     def build(self, *, args: Mapping[str, str], no_cache: bool, pull: bool) -> dict[str, str]:
         """Build the images."""
-        sources, built = self._sources(is_forced=True), dict[str, str]()
+        sources = self._sources(is_forced=True)
+        built: dict[str, str] = {}
         for group in self._distinct(sources):
             if (build := group[0].build) is None:
                 continue
@@ -92,7 +93,8 @@ class Upgrade:
         is_excluded = service.pull in ("never", "build") or (source.build is not None and ignore_buildable)
         if not service.image or is_excluded or source.base is not None:
             return False
-        if is_own := sources.own_image(service.image) is not None:
+        is_own = sources.own_image(service.image) is not None
+        if is_own:
             self.report("note", service.name, f"{service.image} is your own image, so it is not pulled")
         return not is_own
 
@@ -101,7 +103,9 @@ class Upgrade:
         return [keep_if_unchanged(self.images, source.service.image, running=source.previous, pulled=each) for each in pulled]
 
     def _stage(self, source: Source, made: Mapping[str, Sequence[FoundImage]]) -> dict[str, str]:
-        digests = dict.fromkeys(image["digest"] for images in made.values() for image in images)
+        digests: list[str] = []
+        for images in made.values():
+            digests += [image["digest"] for image in images]
         staged = StagedImages(self.session.api, self.session.signer, self.session.name)
-        staged.add(source.digest, list(digests), after=self.session.observe().number)
+        staged.add(source.digest, list(dict.fromkeys(digests)), after=self.session.observe().number)
         return {name: images[0]["digest"] for name, images in made.items()}
