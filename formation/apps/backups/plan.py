@@ -5,16 +5,17 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from formation.apps.access.plan import AccessPlan, needs_of_release, plan_access
+from formation.apps.backups.adaptation import fitted, restriction, with_secrets
 from formation.apps.backups.catalog import Found, Source, source_text
 from formation.apps.backups.choice import Attempt, Finder, unfinished
 from formation.apps.backups.folders import FolderRestorePlan, plan_folder_restore
+from formation.apps.backups.homes import choose_nodes
 from formation.apps.backups.partial import find_volume, kept_app_vms, partial_target, replaced_part
 from formation.apps.backups.platform import Conversion, check_nodes, converted, plan_conversion
 from formation.apps.backups.selection import Wanted, parse_at
@@ -23,7 +24,6 @@ from formation.apps.engine.placement import plan_with_placement
 from formation.apps.engine.records import get_workflow
 from formation.apps.engine.session import AppSession
 from formation.apps.engine.workflows import UPDATE_POLL_S, UPDATE_SILENCE_S_MAX, running_change
-from formation.apps.planning.conflicts import shared_ports
 from formation.apps.planning.data_progress import reported_progress
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.planner import plan_release, plan_removal
@@ -38,8 +38,7 @@ from formation.client.images.source import source_salt
 from formation.client.intents import now_ms
 from formation.client.trees.sealed_paths import open_services
 from formation.client.vm_request import nodes_older_than
-from formation.core.app import ServiceRelease, volume_paths
-from formation.core.crypto import sealed_box
+from formation.core.app import volume_paths
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import (
     ConflictError,
@@ -53,12 +52,8 @@ from formation.core.errors import (
 from formation.core.event.volumes import RestoredVolume, VolumesRestored
 from formation.core.ids import digest_of
 from formation.core.model.copies import PointRef
-from formation.core.model.restriction import permits
-from formation.core.model.secret import encode_secrets, parse_secrets
 from formation.core.model.workload.workflow import Workflow, update_name
-from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share, offer_command
-from formation.core.spec import Cordon
-from formation.core.spec.architectures import architecture_field, architecture_of, image_fields, suits
+from formation.core.spec.architectures import architecture_field, architecture_of
 from formation.core.spec.mirrors import MIRROR_ORIGIN, is_mirror_name
 from formation.releases import Capability
 
@@ -254,7 +249,7 @@ def _for_volumes(session: AppSession, plan: RestorePlan, here: str, given: Seque
     holders = tuple(each for each in target.services if not set(names).isdisjoint(each.spec.named_volumes))
     kept = {vm.spec.name: vm.node_id for vm in kept_app_vms(observed, target) if vm.node_id}
     replaced_holders = tuple(each for each in holders if each.spec.name not in kept)
-    homes |= _choose_nodes(session, Target(services=replaced_holders), observed, here, "")
+    homes |= choose_nodes(session, Target(services=replaced_holders), observed, here, "")
     homes |= {name: kept[each.spec.name] for each in holders if each.spec.name in kept for name in each.spec.named_volumes}
     homes = {name: homes.get(name, here) for name in names}
     return dataclasses.replace(plan, questions=tuple(questions), homes=homes, target=target, is_partial=True)
@@ -317,7 +312,7 @@ def _for_app(session: AppSession, plan: RestorePlan, here: str, architecture: st
         questions.append(
             f"volume {name} is not in this backup, and would {'keep its present data' if has_data else 'be empty'}"
         )
-    homes = _choose_nodes(session, target, observed, here, architecture)
+    homes = choose_nodes(session, target, observed, here, architecture)
     homes = {name: homes.get(name, here) for name in volumes}
     hosts = {name: [live[node_id]["node"]] for name, node_id in homes.items() if node_id in live}
     access = plan_access(session, needs_of_release(services), observed, hosts)
@@ -341,68 +336,6 @@ def _replacement_text(volumes: Sequence[str]) -> str:
     return f"the data in {', '.join(names)} would be replaced, and kept as retained disks"
 
 
-def restriction(service: ServiceRelease, services: Sequence[ServiceRelease], observed: Observed) -> tuple[str, ...]:
-    """A present restriction wins over the backup's. Services that will share a VM may have had different ones since."""
-    name = service.spec.runs_in or service.spec.name
-    group = [each.spec for each in services if name in (each.spec.name, each.spec.runs_in)]
-    present = [vm.spec.only_on for spec in group if (vm := observed.vms.get(spec.name)) and vm.spec.only_on]
-    if not present:
-        return service.spec.only_on
-    if common := tuple(node_id for node_id in present[0] if all(node_id in each for each in present)):
-        return common
-    raise ConflictError(
-        f"cannot restore {observed.name}: services that share {name} in this backup are now restricted to different nodes",
-        hint="restore only the data with --volume NAME, or give them a common node",
-    )
-
-
-def fitted(
-    service: ServiceRelease,
-    wanted: tuple[str, ...],
-    observed: Observed,
-    here: str,
-    questions: list[str],
-    *,
-    lost: Collection[str] = (),
-) -> ServiceRelease:
-    """Replace the constraints that named the machines of another cluster. `wanted` is the service's restriction.
-
-    Args:
-      lost: the members that are unreachable, so that their host folders cannot be used.
-    """
-    spec, labels = replace(service.spec, runs_in_id=UNSET), observed.node_labels
-    if not (only_on := tuple(node_id for node_id in wanted if node_id in labels)) and wanted:
-        only_on = (here,)
-        questions.append(f"service {service.name} was restricted to other nodes, and would be restricted to this one")
-    require = {key: value for key, value in spec.require.items() if any(each.get(key) == value for each in labels.values())}
-    if NODE_ID_LABEL in spec.require.keys() - require.keys() or require.get(NODE_ID_LABEL) in lost:
-        require[NODE_ID_LABEL] = here
-        questions += [] if spec.is_app_vm else [f"service {service.name} would use the host folders of this node"]
-    questions += [
-        f"service {service.name} would no longer require the label {key}" for key in spec.require if key not in require
-    ]
-    # A second copy of an app must not take the first one's ports on the other nodes.
-    if not observed.nodes_without_sizing and (shared := shared_ports(service, observed)):
-        service = replace(service, node_ports=(*(service.node_ports or ()), *shared))
-    return replace(service, spec=replace(spec, only_on=only_on, require=require))
-
-
-def with_secrets(service: ServiceRelease, found: Found, key: KeyPair, owner: str, secrets: dict[str, bytes]) -> ServiceRelease:
-    """Add a service's secrets to `secrets`. They name their account, which may be another one now."""
-    if not service.spec.secrets:
-        return service
-    for box in found.backup.secrets.get(service.spec.secrets, ()):
-        with suppress(DecodeError):
-            data = encode_secrets(
-                replace(parse_secrets(sealed_box.unseal(box, key), digest=service.spec.secrets), account=owner)
-            )
-            secrets[digest_of(data)] = data
-            return replace(service, spec=replace(service.spec, secrets=digest_of(data)))
-    raise UsageError(
-        f"this key does not open the secrets of service {service.name}", hint="choose another backup with --at TIME"
-    )
-
-
 def _check(session: AppSession, target: Target, observed: Observed, replaced: Observed, pending: Collection[str] = ()) -> None:
     if target.services:
         event_of(target, observed, session.signer.key, origin="")
@@ -421,36 +354,3 @@ def _check(session: AppSession, target: Target, observed: Observed, replaced: Ob
         problems.append(Problem(f"all nodes need version {VolumesRestored.since}", "formation node list shows their versions"))
     if problems:
         raise ConflictError(f"cannot restore {session.name}: {problems[0].message}", hint=problems[0].hint)
-
-
-def _choose_nodes(session: AppSession, target: Target, observed: Observed, here: str, architecture: str) -> dict[str, str]:
-    """Keep each volume on its node. Otherwise prefer the connected one, which needs no second transfer."""
-    nodes = [row for row in session.nodes() if row["live"] and row["hypervisor"] and row["cordon"] == Cordon.OPEN]
-    free = {row["node_id"]: row["capacity"]["memory_mib"] - row["promised"]["memory_mib"] for row in nodes}
-    homes: dict[str, str] = {}
-    placed = (each for each in target.services if not each.spec.runs_in)
-    for service in sorted(placed, key=lambda each: -each.spec.reserved().memory_mib):
-        spec, needs_mib = service.spec, service.spec.reserved().memory_mib
-        if service.name in target.untouched:
-            spec = replace(spec, **image_fields({architecture: spec.image}))
-        usable = [
-            one
-            for one in free
-            if permits(spec.only_on, one)
-            and suits(spec, observed.node_labels.get(one, {}))
-            and not lacking_share(spec.shares, observed.node_labels.get(one, {}), owner=session.owner)
-        ]
-        if not usable and (paths := ", ".join(share.path for share in spec.shares if is_folder(share))):
-            raise ConflictError(
-                f"cannot restore {session.name}: the node of {service.name} is closed, or offers no host folder for {paths}",
-                hint=f"run this there, with --write if it writes: {offer_command('PATH', session.owner, is_read_only=True)}",
-            )
-        if not usable:
-            raise ConflictError(
-                f"cannot restore {session.name}: no open node can run {service.name}", hint="formation node list"
-            )
-        present = {observed.volumes[name].node_id for name in spec.named_volumes if name in observed.volumes}
-        node_id = max((one in present, free[one] >= needs_mib, one == here, one) for one in usable)[-1]
-        free[node_id] -= needs_mib if spec.named_volumes and node_id not in present else 0
-        homes |= dict.fromkeys(spec.named_volumes, node_id)
-    return homes

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from formation.api.volumes import ShownVolume
-from formation.apps.backups.plan import restriction
+from formation.apps.backups.adaptation import restriction
 from formation.apps.clones.target import clone_target
 from formation.apps.engine.placement import plan_with_placement
 from formation.apps.engine.session import AppSession

@@ -5,10 +5,11 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
+from formation.apps.backups.adaptation import fitted, restriction, with_secrets
 from formation.apps.backups.catalog import Source, source_text
 from formation.apps.backups.choice import Attempt, Finder
 from formation.apps.backups.fetch import Fetch, from_cluster
-from formation.apps.backups.plan import RestorePlan, fitted, restriction, with_secrets
+from formation.apps.backups.plan import RestorePlan
 from formation.apps.backups.selection import Wanted, parse_at
 from formation.apps.clones.data import CloneData, present_data, present_release, volumes_with_data
 from formation.apps.clones.homes import BESIDE_ORIGINAL, choose_homes, standbys, stored_bytes, with_present_restrictions
