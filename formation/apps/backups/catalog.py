@@ -13,12 +13,14 @@ from formation.backup.target.record import AppBackup, Envelope, SavedFolder, Sav
 from formation.client.copies.contents import unseal
 from formation.client.copies.lookup import time_text
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import DecodeError, FormationError, UsageError
+from formation.core.errors import DecodeError, FormationError, HostError, NotFoundError, UnavailableError, UsageError
 from formation.core.units import format_size
 
 Source = str | Access
 """The name of a target of the connected node, or a location."""
 CLUSTER = "the cluster"
+TARGET_FAILURES = (NotFoundError, DecodeError, UnavailableError, HostError)
+"""What a damaged, absent or silent target causes."""
 # Enough of a writer's id to tell one owner's machines apart.
 MACHINE_ID_LENGTH = 6
 # The default retention keeps fewer of one machine's backups at a target.
@@ -69,6 +71,13 @@ class Found:
         return ", ".join(
             [f"release {self.backup.release.number}", *(volumes or ["no volumes"]), *map(_folder_text, self.backup.folders)]
         )
+
+
+def substitution_warning(error: FormationError, *, failed: Found, substitute: Found) -> str:
+    """Say that the same backup at another target takes the place of one that has failed."""
+    used = f"the backup of {time_text(substitute.backup.taken_ms)} at {source_text(substitute.source)}"
+    warning = f"using {used}, because {source_text(failed.source)} failed: {error.message}"
+    return "; ".join([warning, *substitute.backup.warnings])
 
 
 def _folder_text(folder: SavedFolder) -> str:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from formation.api.restores import DamagedFile
 from formation.apps.access.plan import apply_access
+from formation.apps.backups.catalog import TARGET_FAILURES
 from formation.apps.backups.choice import Replaced, last_attempt, remember
 from formation.apps.backups.fetch import Fetch, from_cluster
 from formation.apps.backups.folders import (
@@ -22,7 +23,7 @@ from formation.apps.backups.folders import (
     plan_folder_restore,
     stage_folders,
 )
-from formation.apps.backups.plan import TARGET_FAILURES, RestorePlan
+from formation.apps.backups.plan import RestorePlan
 from formation.apps.backups.platform import converted, is_pulled, with_dependents
 from formation.apps.backups.replacement import replacement_request
 from formation.apps.backups.workflow import KIND, RestoreRequest, run_restore

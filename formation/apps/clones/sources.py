@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping
 
-from formation.apps.backups.adaptation import fitted, restriction, with_secrets
+from formation.apps.backups.adaptation import adapt_services, open_secrets
 from formation.apps.backups.catalog import Source, source_text
 from formation.apps.backups.choice import Attempt, Finder
 from formation.apps.backups.fetch import Fetch, from_cluster
 from formation.apps.backups.plan import RestorePlan
+from formation.apps.backups.releases import volume_holders, volumes_of
 from formation.apps.backups.selection import Wanted, parse_at
 from formation.apps.clones.data import CloneData, present_data, present_release, volumes_with_data
 from formation.apps.clones.homes import BESIDE_ORIGINAL, choose_homes, standbys, stored_bytes, with_present_restrictions
@@ -60,59 +60,44 @@ class Past:
     def __init__(
         self, session: AppSession, report: Reporter, *, at: str | None, source: Source | None, machine: str, key: KeyPair
     ) -> None:
-        self._session, self._report, self._here = session, report, node_ports(session.api)["node_id"]
-        observed, finder = session.observe(), Finder(session, source, key)
+        self._session, self._report, self._key = session, report, key
+        self._here = node_ports(session.api)["node_id"]
+        self._observed = session.observe()
+        finder = Finder(session, source, key)
         choice = finder.find(Wanted(until_ms=parse_at(at, now_ms()), machine=machine))
-        found, warnings, secrets = choice.found, [*choice.notes, *choice.questions], dict[str, bytes]()
-        recorded = found.backup.release.services
-        services = [fitted(each, restriction(each, recorded, observed), observed, self._here, warnings) for each in recorded]
-        if found.source is not None:
-            services = [with_secrets(each, found, key, session.owner, secrets) for each in services]
-        self.target = Target(services=tuple(services))
-        missing = {name for each in services for name in each.spec.named_volumes} - {each.name for each in found.backup.volumes}
-        warnings += [f"volume {name} is not in this backup, and starts empty" for name in sorted(missing)]
+        self._found = found = choice.found
+        self._targets = tuple(finder.targets)
+        adapted = adapt_services(found.backup.release.services, self._observed, self._here)
+        opened = open_secrets(adapted.services, found, key, session.owner)
+        self._secrets = opened.secrets
+        self.target = Target(services=opened.services)
         self.questions = [] if found.is_authentic else ["its target was added with another key, so anybody may have written it"]
         report("note", "", f"using the backup of {time_text(found.backup.taken_ms)} at {source_text(found.source)}")
-        for warning in (*found.backup.warnings, *warnings):
+        for warning in (*found.backup.warnings, *choice.notes, *choice.questions, *adapted.questions):
             report("warning", "", warning)
-        self._plan = RestorePlan(
-            name=session.name,
-            taken_ms=found.backup.taken_ms,
-            source=source_text(found.source),
-            questions=(),
-            homes={},
-            attempt=Attempt(request="", until_ms=found.until_ms, started_ms=now_ms()),
-            found=found,
-            key=key,
-            target=self.target,
-            observed=observed,
-            secrets=secrets,
-            targets=tuple(finder.targets),
-        )
+        for name in sorted(volumes_of(opened.services) - {each.name for each in found.backup.volumes}):
+            report("warning", "", f"volume {name} is not in this backup, and starts empty")
 
     def homes(self, clone: AppSession) -> dict[str, str]:
         """See `choose_homes`. What comes from a target stays on the connected node, which reads it."""
-        plan, volumes = self._plan, self._plan.found.backup.volumes
-        sizes_bytes = {each.name: each.data_bytes or 0 for each in volumes}
-        if plan.found.source is None:
-            nodes = (BESIDE_ORIGINAL, *standbys(self._session, plan.observed), self._here)
-            return choose_homes(clone, plan.observed, self.target, nodes, sizes_bytes=sizes_bytes)
+        sizes_bytes = {each.name: each.data_bytes or 0 for each in self._found.backup.volumes}
+        if self._found.source is None:
+            nodes = (BESIDE_ORIGINAL, *standbys(self._session, self._observed), self._here)
+            return choose_homes(clone, self._observed, self.target, nodes, sizes_bytes=sizes_bytes)
         for spec in (each.spec for each in self.target.services if each.spec.named_volumes):
             if not permits(spec.only_on, self._here) or spec.require.get(NODE_ID_LABEL, self._here) != self._here:
                 raise ConflictError(
-                    f"{spec.name} is tied to another node than the one that reads {plan.source}",
+                    f"{spec.name} is tied to another node than the one that reads {source_text(self._found.source)}",
                     hint="run the command on its node, with --from LOCATION",
                 )
         fixed = dict.fromkeys(sizes_bytes, self._here)
         nodes = (self._here, BESIDE_ORIGINAL)
-        return choose_homes(clone, plan.observed, self.target, nodes, sizes_bytes=sizes_bytes, fixed=fixed)
+        return choose_homes(clone, self._observed, self.target, nodes, sizes_bytes=sizes_bytes, fixed=fixed)
 
     def data(self, clone: str, homes: Mapping[str, str]) -> CloneData:
         """Bring the backup's volumes or their keys, its images and its secrets to the nodes."""
         session, services = self._session, self.target.services
-        plan = dataclasses.replace(
-            self._plan, homes={name: homes[each.name] for each in services for name in each.spec.named_volumes}
-        )
+        plan = self._restore_plan(homes)
         if plan.found.source is None:
             volumes = from_cluster(session, plan)
         else:
@@ -123,6 +108,22 @@ class Past:
             send_secrets(session.api, plan.secrets.get(service.spec.secrets, b""), service.spec.only_on)
         succeeded = plan.found.backup.succeeded if volumes else ()
         return CloneData(taken_ms=plan.taken_ms, volumes=tuple(volumes), succeeded=succeeded)
+
+    def _restore_plan(self, homes: Mapping[str, str]) -> RestorePlan:
+        """Return the plan that fetches each volume to the node of its service. It is never applied."""
+        holders = volume_holders(self.target.services)
+        return RestorePlan(
+            name=self._session.name,
+            questions=(),
+            found=self._found,
+            key=self._key,
+            targets=self._targets,
+            observed=self._observed,
+            target=self.target,
+            homes={name: homes[holder.name] for name, holder in holders.items()},
+            secrets=self._secrets,
+            attempt=Attempt(request="", until_ms=self._found.until_ms, started_ms=now_ms()),
+        )
 
 
 def _left_stopped(release: AppRelease, observed: Observed) -> frozenset[str]:
