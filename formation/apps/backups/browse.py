@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import PurePosixPath
 
 from formation.apps.backups.catalog import Catalog, Found, Source
 from formation.apps.backups.readers import Reader
 from formation.apps.backups.selection import Choice, Selection, Wanted
-from formation.backup.target.record import AppBackup
+from formation.backup.target.record import AppBackup, SavedFolder
 from formation.client.backups.guest_files import GuestFiles, Mounts, StoredDisk, mounts_of, scratch_folder, user_of, volume_root
 from formation.client.copies.contents import invalid_content, unseal
 from formation.client.copies.lookup import time_text
@@ -27,9 +27,9 @@ def find_backup(
     reader: Reader, source: Source, name: str, wanted: Wanted, key: KeyPair, is_own: Callable[[Found], bool]
 ) -> Choice:
     """Return the backup that has an app, a VM or a volume. Reading changes nothing, so the objections are only warnings."""
-    apps, errors = {each.name.app for each in reader.records(source)}, list[FormationError]()
-    # A volume's name need not begin with its app's.
-    for app in sorted(apps, key=lambda each: (not name.startswith(each), -len(each), each)):
+    apps = {each.name.app for each in reader.records(source)}
+    errors: list[FormationError] = []
+    for app in _likeliest_first(apps, name):
         records = [each for each in reader.records(source, app) if each.name.app == app]
         selection = Selection(Catalog(records, reader.read, key), wanted, is_own=is_own, now_ms=now_ms())
         try:
@@ -46,32 +46,44 @@ def find_backup(
     raise next(iter(errors), NotFoundError(f"there is no backup of {name[:64]!r}{when}", hint=hint))
 
 
+def _likeliest_first(apps: Collection[str], name: str) -> list[str]:
+    """Order the apps in which to look for a name: first those with which it begins, and in each group the longest first."""
+    longest_first = sorted(sorted(apps), key=len, reverse=True)
+    prefixes = [app for app in longest_first if name.startswith(app)]
+    # A volume's name need not begin with its app's.
+    others = [app for app in longest_first if not name.startswith(app)]
+    return prefixes + others
+
+
 def mounts_in(backup: AppBackup, name: str, *, is_volume: bool) -> tuple[Mounts, str]:
     """Return the mounts that a name stands for, and the volume if it is one. An app has a directory for each volume."""
-    specs, volumes = [each.spec for each in backup.release.services], [each.name for each in backup.volumes]
+    specs = [each.spec for each in backup.release.services]
+    volumes = [each.name for each in backup.volumes]
 
     def of_holder(volume: str) -> Mounts:
-        return mounts_of(user, volumes) if (user := user_of(volume, specs)) else {}
+        user = user_of(volume, specs)
+        return mounts_of(user, volumes) if user else {}
 
-    if not is_volume and (spec := next((each for each in specs if each.name == name), None)):
+    spec = _spec_named(backup, name)
+    if spec is not None and not is_volume:
         return mounts_of(spec, volumes) | _mirrored_mounts(backup, spec), ""
     if name in volumes:
         return of_holder(name), name
     if is_volume:
         raise NotFoundError(f"the backup has no volume {name}", hint=f"it has {', '.join(volumes) or 'none'}")
-    return {_TOP / volume: (volume, volume_root(of_holder(volume), volume)[1]) for volume in volumes} | _mirrored_mounts(
-        backup, None
-    ), ""
+    directories = {_TOP / volume: (volume, volume_root(of_holder(volume), volume)[1]) for volume in volumes}
+    return directories | _mirrored_mounts(backup, None), ""
+
+
+def _spec_named(backup: AppBackup, name: str) -> VmSpec | None:
+    return next((each.spec for each in backup.release.services if each.spec.name == name), None)
 
 
 def _mirrored_mounts(backup: AppBackup, service: VmSpec | None) -> Mounts:
     """Return what the mirror has of the host folders, at their paths in a service, or else on the host."""
     mounts = {}
     for folder in backup.folders:
-        points = {_TOP / folder.path: (folder.share, _TOP)} if service is None else mounts_of(service, [folder.share])
-        if service is not None and any(each.name == folder.share and is_host_file(each) for each in service.shares):
-            points = dict.fromkeys(points, (folder.share, _TOP))
-        for point, (_, inner) in points.items():
+        for point, (_, inner) in _folder_mounts(folder, service).items():
             for part in (_TOP / each for each in folder.mirrored):
                 if inner.is_relative_to(part) or part.is_relative_to(inner):
                     deeper = max(inner, part)
@@ -80,9 +92,18 @@ def _mirrored_mounts(backup: AppBackup, service: VmSpec | None) -> Mounts:
     return mounts
 
 
+def _folder_mounts(folder: SavedFolder, service: VmSpec | None) -> Mounts:
+    """Return where a host folder is in a service, or else on the host."""
+    if service is None:
+        return {_TOP / folder.path: (folder.share, _TOP)}
+    mounts = mounts_of(service, [folder.share])
+    is_file = any(each.name == folder.share and is_host_file(each) for each in service.shares)
+    return dict.fromkeys(mounts, (folder.share, _TOP)) if is_file else mounts
+
+
 def is_in_mirror(backup: AppBackup, name: str, path: PurePosixPath) -> bool:
     """Whether a path of an app or of one of its services is among the state in its host folders."""
-    service = next((each.spec for each in backup.release.services if each.spec.name == name), None)
+    service = _spec_named(backup, name)
     return any(map(path.is_relative_to, _mirrored_mounts(backup, service)))
 
 
@@ -90,10 +111,10 @@ def is_in_mirror(backup: AppBackup, name: str, path: PurePosixPath) -> bool:
 def open_backup(reader: Reader, found: Found, name: str, key: KeyPair, *, is_volume: bool) -> Iterator[GuestFiles]:
     """Provide the files that a name stands for."""
     mounts, volume = mounts_in(found.backup, name, is_volume=is_volume)
-    disks = {
-        each.name: StoredDisk(unseal(each.sealed_keys, key, what=f"volume {each.name}"), each.root)
-        for each in found.backup.volumes
-    }
+    disks = {}
+    for saved in found.backup.volumes:
+        keyring = unseal(saved.sealed_keys, key, what=f"volume {saved.name}")
+        disks[saved.name] = StoredDisk(keyring, saved.root)
     with scratch_folder() as folder, reader.objects(found, folder) as read, ExitStack() as stack, invalid_content("the backup"):
         yield GuestFiles(read, disks, mounts, folder, stack, volume=volume)
 

@@ -7,6 +7,9 @@ import time
 from base64 import b64decode
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
+from functools import cached_property
+
+from msgspec.structs import replace
 
 from formation.api.restores import FETCH_APP_BACKUP, DamagedFile, FetchBackupLine
 from formation.apps.backups.plan import RestorePlan
@@ -32,23 +35,55 @@ class Fetch:
     """One request for the backup of a plan.
 
     Args:
-      stored_as: the name that each volume has in a clone. Those for the connected node then all become disks.
+      stored_as: the name that each volume has in a clone; None if the backup is restored to its own app.
     """
 
     def __init__(
         self, session: AppSession, plan: RestorePlan, report: Reporter, stored_as: Mapping[str, str] | None = None
     ) -> None:
-        self._stored_as = stored_as or {}
+        self._stored_as = stored_as
         self.damaged_files: list[DamagedFile] = []
         self.damaged_images: set[str] = set()
-        self.transfer_id = ""
-        """Names the transfer of the data that has yet to arrive, if there is any."""
+        self.transfer_id: str | None = None
+        """Names the transfer of the data that has yet to arrive; None if all of it has."""
         self._session, self._plan, self._report = session, plan, report
-        self._targets, self._started_s = Targets(session.api, lambda: session.signer), time.monotonic()
+        self._targets = Targets(session.api, lambda: session.signer)
+        self._started_s = time.monotonic()
 
     def run(self) -> list[RestoredVolume]:
         """Return where the node has put each volume."""
-        plan, found, restored = self._plan, self._plan.found, []
+        plan = self._plan
+        may_start_early = not (plan.salvages or plan.verifies_first)
+        transfer_id = secrets.token_hex(16) if may_start_early else None
+        request = self._request(transfer_id)
+        lines = self._noting_damage(self._targets.start(FETCH_APP_BACKUP, body=request))
+        restored = []
+        for volume in plan.volumes:
+            started_s = time.monotonic()
+            if self._becomes_disk(volume):
+                line = await_line(lines, "disk", self._progress)
+                restored.append(plan.restored(volume, **line["disk"]))
+            else:
+                line = await_line(lines, "receipt", self._progress)
+                restored.append(plan.restored(volume, point=self._import(volume, line)))
+            if line.get("is_incomplete"):
+                self.transfer_id = transfer_id
+                self._report("done", "", f"opened volume {volume.name}; its data follows in the background", since_s=started_s)
+            else:
+                self._report("done", "", f"fetched volume {volume.name}", since_s=started_s)
+        started_s = time.monotonic()
+        await_line(lines, "result", self._progress)
+        if request.images.keys() - self.damaged_images:
+            self._report("done", "", "fetched its images", since_s=started_s)
+        return restored
+
+    @cached_property
+    def _here(self) -> str:
+        return self._targets.node_id
+
+    def _request(self, transfer_id: str | None) -> FetchBackup:
+        """Describe what to fetch. With a `transfer_id`, the node may provide a volume before its data has arrived."""
+        plan, found = self._plan, self._plan.found
         assert found.source is not None
         assert found.keyring is not None
         request = FetchBackup(
@@ -59,41 +94,36 @@ class Fetch:
             image_keyring=found.keyring.encode(),
             other_targets=tuple(name for name in plan.targets if name != found.source),
             salvages=plan.salvages,
-            transfer_id="" if plan.salvages or plan.verifies_first else secrets.token_hex(16),
         )
-        lines = self._noting_damage(self._targets.start(FETCH_APP_BACKUP, body=request))
-        for volume, wanted in zip(plan.volumes, request.volumes, strict=True):
-            started_s, done = time.monotonic(), f"fetched volume {volume.name}"
-            line = await_line(lines, "disk" if wanted.keyring else "receipt", self._progress)
-            if wanted.keyring:
-                restored.append(plan.restored(volume, **line["disk"]))
-            else:
-                restored.append(plan.restored(volume, point=self._import(volume, line)))
-            if line.get("is_incomplete"):
-                self.transfer_id, done = request.transfer_id, f"opened volume {volume.name}; its data follows in the background"
-            self._report("done", "", done, since_s=started_s)
-        started_s = time.monotonic()
-        await_line(lines, "result", self._progress)
-        if request.images.keys() - self.damaged_images:
-            self._report("done", "", "fetched its images", since_s=started_s)
-        return restored
+        return request if transfer_id is None else replace(request, transfer_id=transfer_id)
 
     def _wanted(self, volume: SavedVolume) -> WantedVolume:
-        plan, here = self._plan, self._targets.node_id
-        # Any other volume needs a point for its next backups, because no VM takes it now.
-        running = (each.spec for each in plan.target.services if each.name not in plan.target.untouched)
-        is_mounted = any(spec.job is None and volume.name in spec.named_volumes for spec in running)
-        may_repair = plan.salvages and permits(plan.restored(volume).only_on, here)
-        keyring = unseal(volume.sealed_keys, plan.key, what=volume.name).encode()
-        return WantedVolume(
-            name=volume.name,
-            root=volume.root,
-            size_bytes=volume.size_bytes,
-            data_bytes=volume.data_bytes,
-            keyring=keyring if (is_mounted or self._stored_as) and plan.homes[volume.name] == here else b"",
-            salvage_keyring=keyring if may_repair else b"",
-            stored_as=self._stored_as.get(volume.name, ""),
-        )
+        """Describe a volume to the node, which gets its keys only if it has to read the data."""
+        keyring = unseal(volume.sealed_keys, self._plan.key, what=volume.name).encode()
+        wanted = WantedVolume(name=volume.name, root=volume.root, size_bytes=volume.size_bytes, data_bytes=volume.data_bytes)
+        if self._becomes_disk(volume):
+            wanted = replace(wanted, keyring=keyring)
+        if self._may_repair(volume):
+            wanted = replace(wanted, salvage_keyring=keyring)
+        if self._stored_as is not None:
+            wanted = replace(wanted, stored_as=self._stored_as[volume.name])
+        return wanted
+
+    def _becomes_disk(self, volume: SavedVolume) -> bool:
+        """Whether a volume becomes a disk on the connected node. Otherwise it is imported as a point."""
+        if self._plan.homes[volume.name] != self._here:
+            return False
+        is_for_clone = self._stored_as is not None
+        # A volume that no VM takes now needs a point for its next backups.
+        return is_for_clone or self._is_mounted(volume)
+
+    def _is_mounted(self, volume: SavedVolume) -> bool:
+        target = self._plan.target
+        deployed = [each.spec for each in target.services if each.name not in target.untouched]
+        return any(spec.job is None and volume.name in spec.named_volumes for spec in deployed)
+
+    def _may_repair(self, volume: SavedVolume) -> bool:
+        return self._plan.salvages and permits(self._plan.restored(volume).only_on, self._here)
 
     def _noting_damage(self, lines: Iterator[FetchBackupLine]) -> Iterator[FetchBackupLine]:
         for line in lines:
@@ -109,7 +139,8 @@ class Fetch:
         self._report("waiting", "", f"the backup ({activity}{amount})", since_s=self._started_s)
 
     def _import(self, volume: SavedVolume, line: FetchBackupLine) -> PointRef:
-        session, salvaged = self._session, line.get("point") if self._plan.salvages else None
+        session = self._session
+        salvaged = line.get("point") if self._plan.salvages else None
         own_keys = Backups(session.api, lambda: session.signer).own_keys()
         event = BackupImported(
             name=volume.name,
@@ -129,10 +160,12 @@ class Fetch:
 
 def from_cluster(session: AppSession, plan: RestorePlan, kept: ExitStack | None = None) -> list[RestoredVolume]:
     """Return the points of a backup that is within the cluster. They are not pruned until `kept` is closed."""
-    client, restored = Backups(session.api, lambda: session.signer), []
+    client = Backups(session.api, lambda: session.signer)
+    restored = []
     for volume in plan.volumes:
         backups = client.get(volume.set_id)
-        point = next((each for each in backups["points"] if b64decode(each["root"]) == volume.root and each["holders"]), None)
+        held = (each for each in backups["points"] if each["holders"])
+        point = next((each for each in held if b64decode(each["root"]) == volume.root), None)
         if point is None:
             raise NotFoundError(f"the point of volume {volume.name} was pruned meanwhile", hint="run the command again")
         if kept is not None:

@@ -66,7 +66,7 @@ class Restore:
     def __init__(self, session: AppSession, plan: RestorePlan, report: Reporter, timeout_s: float | None) -> None:
         self._session, self.plan, self._report, self._timeout_s = session, plan, report, timeout_s
         self.damaged_files: list[DamagedFile] = []
-        self._transfer_id = ""
+        self._transfer_id: str | None = None
         self._known = plan.attempt.replaced
         """What this command knows of an early start, in case another command overwrites the workflow's note."""
 
@@ -75,16 +75,17 @@ class Restore:
         try:
             number = self._start()
         except FormationError as exc:
-            if exc.code == ServiceError.code and (replaced := self._replaced()) is not None:
+            replaced = self._replaced() if exc.code == ServiceError.code else None
+            if replaced is not None:
                 self._examine_failure(exc, replaced)
             raise
-        if (replaced := self._replaced() or self._known) is not None:
+        replaced = self._replaced() or self._known
+        if replaced is not None:
             self._follow_data(replaced, on_running)
         # The app is restored, whether or not this can be told.
+        specs = [each.spec for each in self.plan.target.services]
         with suppress(UnavailableError):
-            for row in replaced_files(
-                self._session.api, self._session.owner, [each.spec for each in self.plan.target.services]
-            ):
+            for row in replaced_files(self._session.api, self._session.owner, specs):
                 self._report("note", "", replaced_text(row))
         return number
 
@@ -125,7 +126,9 @@ class Restore:
             remember(self._session, replace(self.plan.attempt, replaced=None))
 
     def _follow_data(self, replaced: Replaced, on_running: Callable[[], None]) -> None:
-        session, started_s, volume_ids = self._session, time.monotonic(), next(poll(self._volume_ids))
+        session = self._session
+        started_s = time.monotonic()
+        volume_ids = next(poll(self._volume_ids))
         if next(poll(partial(read_progress, session, replaced.transfer_id))) is not None:
             self._report("note", "", f"{session.name} runs, and you can use it while the rest of its data arrives")
             next(poll(on_running))
@@ -147,7 +150,8 @@ class Restore:
         return {row["volume_id"] for row in self._session.volumes() if row["name"] in self.plan.homes}
 
     def _damage_error(self, problem: str, replaced: Replaced) -> DamagedDataError:
-        plan, hints = self.plan, []
+        plan = self.plan
+        hints = []
         if replaced.undo_command:
             hints.append(f"go back to the former data: {replaced.undo_command}")
         if plan.found.source is not None:
@@ -161,7 +165,8 @@ class Restore:
 
     def _pull(self) -> None:
         """Get the images for another architecture. If one is missing, nothing has changed yet."""
-        plan, digests = self.plan, {}
+        plan = self.plan
+        digests = {}
         images = ImageSession(self._session.api, lambda: self._session.signer).only(plan.conversion.architecture)
         for name, reference in plan.conversion.pulled.items():
             with self._report.task(name, f"pulled {reference}", awaited=f"the pull of {reference}") as on_line:
@@ -177,7 +182,8 @@ class Restore:
     def _apply(self) -> int:
         session = self._session
         restored = self._fetch() if self.plan.found.source is not None else from_cluster(session, self.plan)
-        plan, observed = self.plan, session.observe()
+        plan = self.plan
+        observed = session.observe()
         if observed.number != plan.observed.number or plan_removal(plan.replaced(observed)).losses:
             raise SupersededError(f"{session.name} has changed meanwhile; nothing was restored", hint="run the command again")
         # The nodes keep them for as long as the workflow lasts.
@@ -187,7 +193,8 @@ class Restore:
         return self._carry_out(observed, restored)
 
     def _carry_out(self, observed: Observed, restored: Sequence[RestoredVolume]) -> int:
-        session, plan, request = self._session, self.plan, self._request(observed, restored)
+        session, plan = self._session, self.plan
+        request = self._request(observed, restored)
         self._known = request.replaced if request.replaced.is_early else None
         number: int = carry_out(
             session,
@@ -215,10 +222,14 @@ class Restore:
             undo_command=self._command_before_time(),
         )
         here = Targets(session.api, lambda: session.signer).node_id
-        number, transfer_id = replacement.release.number, self._transfer_id
+        number = replacement.release.number
         if plan.attempt.replaced is None:
             replaced = Replaced(
-                content=plan.content, first_release=number, release=number, transfer_id=transfer_id, is_early=bool(transfer_id)
+                content=plan.content,
+                first_release=number,
+                release=number,
+                transfer_id=self._transfer_id or "",
+                is_early=self._transfer_id is not None,
             )
         else:
             replaced = replace(plan.attempt.replaced, release=number, is_early=True)
@@ -233,7 +244,7 @@ class Restore:
         )
 
     def _run_here(self, turn: Turn) -> int:
-        """Without a workflow, nothing keeps the points, keys and secrets while the app stops."""
+        """Run the restore in this process. Without a workflow, it must keep the points, keys and secrets meanwhile."""
         if turn.is_durable:
             return run_restore(turn)
         with ExitStack() as kept:
@@ -268,7 +279,7 @@ class Restore:
         return digest_of(repr((attempt.request, attempt.until_ms, attempt.writer, *options)).encode())
 
     def _collect_folder_damage(self, request: RestoreRequest) -> None:
-        """The workflow's result is public, so only the node that has placed the files knows their paths."""
+        """Get the paths of the damaged files from the node that has placed them. The workflow's public result has none."""
         for placing in request.placings:
             paths = place_deferred(self._session, placing, Reporter(None))
             self.damaged_files += [{"volume": "", "path": path, "problem": NOT_RESTORED} for path in paths]
@@ -278,7 +289,8 @@ class Restore:
         return " ".join([f"formation app restore {self.plan.name}", *volumes, "--at"])
 
     def _repeating_command(self) -> str:
-        plan, command = self.plan, f"{self._command_before_time()} {time_text(self.plan.attempt.until_ms)}"
+        plan = self.plan
+        command = f"{self._command_before_time()} {time_text(plan.attempt.until_ms)}"
         if plan.conversion.architecture:
             command += f" --platform linux/{plan.conversion.architecture}"
         if isinstance(plan.found.source, Access):
@@ -312,8 +324,9 @@ class Restore:
         return restored
 
     def _plan_folders_again(self) -> None:
-        """Each target has its own snapshots."""
-        if not (plan := self.plan).folders.steps:
+        """Plan the host folders for a substitute, because each target has its own snapshots."""
+        plan = self.plan
+        if not plan.folders.steps:
             return
         folders = plan_folder_restore(
             self._session,
@@ -330,26 +343,29 @@ class Restore:
         self.plan = dataclasses.replace(plan, folders=folders)
 
     def _name_damage(self, file: DamagedFile) -> None:
-        """A service may fail on the file, so it is named before that starts."""
+        """Record a damaged file and warn of it at once, because a service may fail on it."""
         self.damaged_files.append(file)
         path = f"{file['volume']}:{file['path']}" if file["volume"] else file["path"]
         self._report("warning", "", f"damaged: {path} ({file['problem']})")
 
     def _with_alternatives(self, error: FormationError) -> FormationError:
-        hints, earlier = [error.hint], self.plan.earlier
+        hints = [error.hint] if error.hint else []
+        earlier = self.plan.earlier
         is_damage = isinstance(error, NotFoundError | DecodeError)
         if earlier is not None and (is_damage or earlier.source != self.plan.found.source):
             source = f" --from {earlier.source}" if isinstance(earlier.source, str) else ""
             hints.append(f"restore the backup before it with --at {time_text(earlier.until_ms)}{source}")
-        return type(error)(f"{error.message}; nothing was changed", hint="; or ".join(filter(None, hints)))
+        return type(error)(f"{error.message}; nothing was changed", hint="; or ".join(hints))
 
     def _do_without(self, digests: set[str]) -> None:
         """Pull damaged images again. A service whose registry no longer has the same one waits for the next `up`."""
-        session, plan, lacking = self._session, self.plan, []
+        session, plan = self._session, self.plan
+        lacking = []
         salts = {source_salt(plan.key), source_salt(session.signer.key)}
         for service in plan.target.services:
             if digests.intersection(service.digests) and is_pulled(service, salts):
-                images, reference = ImageSession(session.api, lambda: session.signer), service.spec.image_name
+                images = ImageSession(session.api, lambda: session.signer)
+                reference = service.spec.image_name
                 task = self._report.task(service.name, f"pulled {reference}", awaited=f"the pull of {reference}")
                 with suppress(FormationError), task as on_line:
                     digests = digests - {pull_image(images, reference, on_line=on_line)["digest"]}
