@@ -15,11 +15,7 @@ from formation.apps.planning.observed import Observed
 from formation.core.app import ServiceRelease
 from formation.core.crypto import sealed_box
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import (
-    ConflictError,
-    DecodeError,
-    UsageError,
-)
+from formation.core.errors import ConflictError, DecodeError, UsageError
 from formation.core.ids import digest_of
 from formation.core.model.secret import encode_secrets, parse_secrets
 from formation.core.share import NODE_ID_LABEL

@@ -29,7 +29,9 @@ _OPENED_COUNT_MAX = 64
 
 def source_text(source: Source | None) -> str:
     """Name a source in a message."""
-    return CLUSTER if source is None else source if isinstance(source, str) else source.location
+    if source is None:
+        return CLUSTER
+    return source if isinstance(source, str) else source.location
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,10 +69,9 @@ class Found:
     @property
     def contents(self) -> str:
         """What it holds, for its owner."""
-        volumes = [f"{volume.name} ({_size_text(volume)})" for volume in self.backup.volumes]
-        return ", ".join(
-            [f"release {self.backup.release.number}", *(volumes or ["no volumes"]), *map(_folder_text, self.backup.folders)]
-        )
+        volumes = [f"{volume.name} ({_size_text(volume)})" for volume in self.backup.volumes] or ["no volumes"]
+        folders = [_folder_text(folder) for folder in self.backup.folders]
+        return ", ".join([f"release {self.backup.release.number}", *volumes, *folders])
 
 
 def substitution_warning(error: FormationError, *, failed: Found, substitute: Found) -> str:

@@ -31,9 +31,7 @@ from formation.client.trees.sealed_paths import open_services
 from formation.client.vm_request import nodes_older_than
 from formation.core.app import ServiceRelease, volume_paths
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import (
-    ConflictError,
-)
+from formation.core.errors import ConflictError
 from formation.core.event.volumes import VolumesRestored
 from formation.core.spec.mirrors import MIRROR_ORIGIN, is_mirror_name
 

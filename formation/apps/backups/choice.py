@@ -12,7 +12,7 @@ from formation.apps.backups.catalog import CLUSTER, Catalog, Found, Source, Stor
 from formation.apps.backups.listing import ListedBackup, cluster_row, target_rows
 from formation.apps.backups.points import ClusterPoints
 from formation.apps.backups.readers import NodeReader
-from formation.apps.backups.selection import Choice, Selection, Wanted, point_questions
+from formation.apps.backups.selection import Choice, Selection, Wanted, has_snapshots, point_questions
 from formation.apps.engine.arrival import read_progress
 from formation.apps.engine.session import AppSession
 from formation.backup.target.record import WriterKey
@@ -36,7 +36,8 @@ class Finder:
     def __init__(self, session: AppSession, source: Source | None, key: KeyPair) -> None:
         self.targets: list[str] = []
         """The connected node's targets that were searched."""
-        self._session, self._key, self._client = session, key, Targets(session.api, lambda: session.signer)
+        self._session, self._key = session, key
+        self._client = Targets(session.api, lambda: session.signer)
         self._observed = session.observe()
         self._cluster = ClusterPoints(session, self._observed, key) if source in (None, CLUSTER) else None
         self._doubts: list[FormationError] = []
@@ -57,16 +58,18 @@ class Finder:
         """Describe each backup, oldest first. `warn` receives what is left out."""
         for doubt in self._doubts:
             warn(doubt.message)
-        points = [cluster_row(self._session.name, taken_ms) for taken_ms in (self._cluster.times_ms() if self._cluster else ())]
+        times_ms = self._cluster.times_ms() if self._cluster else []
+        points = [cluster_row(self._session.name, taken_ms) for taken_ms in times_ms]
         return sorted([*target_rows(self._catalog, warn), *points], key=lambda row: (row["taken_ms"], row["source"]))
 
     def find(self, wanted: Wanted) -> Choice:
         """Return the backup to restore, or raise the reason for which there is none, or for which the owner must choose."""
         selection = Selection(self._catalog, wanted, is_own=self._is_own, now_ms=now_ms())
-        choice, doubts = selection.choose(), [*self._doubts, *selection.unreadable.values()]
+        choice = selection.choose()
+        doubts = [*self._doubts, *selection.unreadable.values()]
         if point := self._better_point(wanted, choice, has_doubts=bool(doubts)):
             questions = [f"a newer backup may exist, but {doubt.message}" for doubt in doubts]
-            if choice and not wanted.volumes and any(each.snapshots for each in choice.found.backup.folders):
+            if choice and not wanted.volumes and has_snapshots(choice.found.backup):
                 questions.append(f"the cluster's points have no libraries; --at {time_text(choice.found.until_ms)} has them")
             for volume in point.backup.volumes:
                 if self._cluster and (not wanted.volumes or volume.name in wanted.full_names(self._session.name)):
@@ -89,13 +92,16 @@ class Finder:
         return choice
 
     def _better_point(self, wanted: Wanted, choice: Choice | None, *, has_doubts: bool) -> Found | None:
-        """Without a time, the cluster's points come last: they are so recent that they have the mistake to be undone."""
+        """Return the cluster's backup if it suits better than the choice among the targets.
+
+        Without a time, the cluster's points come last: they are so recent that they have the mistake to be undone.
+        """
         until_ms = wanted.until_ms
         if self._cluster is None or wanted.machine or (until_ms is None and (choice or has_doubts)):
             return None
         if choice and (choice.found.backup.folders or not choice.is_own) and wanted.names(choice.found.until_ms):
             return None
-        if choice and wanted.needs_folders and any(each.snapshots for each in choice.found.backup.folders):
+        if choice and wanted.needs_folders and has_snapshots(choice.found.backup):
             return None
         at_ms = self._cluster.last_requested_ms() if until_ms is None else until_ms
         backup = self._cluster.find(at_ms, wanted.full_names(self._session.name))
@@ -117,13 +123,16 @@ class Finder:
         return NotFoundError(f"there is no backup of {self._session.name}{when}", hint=hint)
 
     def _is_own(self, found: Found) -> bool:
-        """A writer's id changes with the account's key, and its node may have left. Its release then still tells."""
-        release, keys = found.backup.release, (self._key, self._session.signer.key)
+        """Whether this cluster has made a backup."""
+        # A writer's id changes with the account's key, and its node may have left. The release then still identifies it.
+        release = found.backup.release
         if any((each.number, each.created_ms) == (release.number, release.created_ms) for each in self._observed.releases):
             return True
-        return any(
-            WriterKey.derive(key, row["node_id"]).writer == found.writer for row in self._session.nodes() for key in keys
-        )
+        keys = (self._key, self._session.signer.key)
+        for row in self._session.nodes():
+            if any(WriterKey.derive(key, row["node_id"]).writer == found.writer for key in keys):
+                return True
+        return False
 
     def _list_targets(self) -> list[Stored]:
         records = []
@@ -138,7 +147,8 @@ class Finder:
                 continue
             records += listed
             self.targets.append(row["name"])
-            if (last := row["apps"].get(self._session.name)) and all(each.name.taken_ms != last["done_ms"] for each in listed):
+            last = row["apps"].get(self._session.name)
+            if last and all(each.name.taken_ms != last["done_ms"] for each in listed):
                 self._lost_ms[row["name"]] = last["done_ms"]
         return records
 
@@ -192,9 +202,12 @@ def unfinished(session: AppSession) -> Attempt | None:
     if (attempt := last_attempt(session)) is None:
         return None
     is_recent = abs(now_ms() - attempt.started_ms) < LIFETIME_MS
-    if (replaced := attempt.replaced) is not None and (observed := session.observe()).number >= replaced.first_release:
-        if read_progress(session, replaced.transfer_id) is not None:
+    replaced = attempt.replaced
+    if replaced is not None:
+        observed = session.observe()
+        is_released = observed.number >= replaced.first_release
+        if is_released and read_progress(session, replaced.transfer_id) is not None:
             return attempt
-        if replaced.is_early:
+        if is_released and replaced.is_early:
             return attempt if is_recent and observed.number <= replaced.release and observed.members() else None
     return msgspec.structs.replace(attempt, replaced=None) if is_recent else None

@@ -33,8 +33,9 @@ def folder_at(backup: AppBackup, name: str, path: PurePosixPath) -> tuple[SavedF
     """
     if (found := _folder_at(backup, name, path)) is None:
         return None
+    folder, inner = found
     # A library inside a state folder has a snapshot of its own.
-    is_library = found[0].snapshots and not any(f"{found[1]}/".startswith(f"{part}/") for part in found[0].mirrored)
+    is_library = folder.snapshots and not any(f"{inner}/".startswith(f"{part}/") for part in folder.mirrored)
     return found if is_library or not is_in_mirror(backup, name, path) else None
 
 
@@ -42,8 +43,10 @@ def _folder_at(backup: AppBackup, name: str, path: PurePosixPath) -> tuple[Saved
     if name == backup.app:
         return find_folder(backup, str(path))
     folders = {each.share: each for each in backup.folders}
-    for spec in (each.spec for each in backup.release.services if each.spec.name == name):
-        disk, inner = locate(mounts_of(spec, [*folders, *(each.name for each in backup.volumes)]), path)
+    disks = [*folders, *(each.name for each in backup.volumes)]
+    specs = [each.spec for each in backup.release.services if each.spec.name == name]
+    for spec in specs:
+        disk, inner = locate(mounts_of(spec, disks), path)
         if disk in folders:
             return folders[disk], str(inner).lstrip("/")
     return None
@@ -51,9 +54,12 @@ def _folder_at(backup: AppBackup, name: str, path: PurePosixPath) -> tuple[Saved
 
 def databases_in(backup: AppBackup, folder: SavedFolder, inner: str) -> tuple[PurePosixPath, ...]:
     """Return the host's paths of the libraries' databases that the mirror has below a path of a folder."""
-    libraries = (each for each in backup.folders if each.node_id == folder.node_id and not each.is_mirrored)
-    paths = {PurePosixPath(each.path, part) for each in libraries for part in each.mirrored}
-    return tuple(sorted(path for path in paths if PurePosixPath(folder.path, inner) in path.parents and ".." not in path.parts))
+    paths: set[PurePosixPath] = set()
+    for library in backup.folders:
+        if library.node_id == folder.node_id and not library.is_mirrored:
+            paths.update(PurePosixPath(library.path, part) for part in library.mirrored)
+    top = PurePosixPath(folder.path, inner)
+    return tuple(sorted(path for path in paths if top in path.parents and ".." not in path.parts))
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,15 +97,15 @@ class FolderPath:
             if not os.path.lexists(copy):
                 raise NotFoundError(f"{self} is damaged in this backup", hint="choose another backup with --at TIME")
             self._replace_databases(copy, copied)
-            for path in (Path(directory, name) for directory, _, names in os.walk(work) for name in names):
-                copied.file_count += 1
-                copied.size_bytes += path.lstat().st_size
+            for directory, _, names in os.walk(work):
+                copied.file_count += len(names)
+                copied.size_bytes += sum(Path(directory, name).lstat().st_size for name in names)
             check_target(target, is_directory=stat.S_ISDIR(copy.lstat().st_mode), replaces=replaces)
             copy.replace(target)
         return copied
 
     def _replace_databases(self, copy: Path, copied: Copied) -> None:
-        """A path that the mirror lacks, such as a journal's, had no file at that moment."""
+        """Replace the databases in a copy by the mirror's. A path that the mirror lacks, such as a journal's, is removed."""
         if not self.databases or self.open_volumes is None:
             return
         with self.open_volumes() as files:
@@ -109,7 +115,8 @@ class FolderPath:
                     continue
                 remove(place)
                 copied.damaged = [each for each in copied.damaged if not PurePosixPath(each).is_relative_to(path)]
-                if not (source := files.find(str(path))).disk:
+                source = files.find(str(path))
+                if not source.disk:
                     continue
                 place.parent.mkdir(parents=True, exist_ok=True)
                 try:
@@ -119,7 +126,8 @@ class FolderPath:
 
     def content(self) -> Iterator[bytes]:
         """Yield the content of a regular file."""
-        if [(str(each.path), stat.S_IFMT(each.entry.mode)) for each in self.entries()] != [(str(self), stat.S_IFREG)]:
+        listed = [(str(each.path), stat.S_IFMT(each.entry.mode)) for each in self.entries()]
+        if listed != [(str(self), stat.S_IFREG)]:
             raise UsageError(f"{self} is not a regular file", hint="give a name instead of -")
         with scratch_folder() as scratch:
             self.copy(scratch / "file")

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from formation.api import Operation
 from formation.api.apps import DEFER_FOLDER_TASK, LIST_FOLDERS, RUN_DEFERRED_FOLDER_TASK, FolderTaskLine
 from formation.apps.backups.catalog import Found
+from formation.apps.backups.selection import has_snapshots
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
@@ -76,6 +77,10 @@ class _Step:
         is_plain = self.request.task.snapshots and not other.request.task.has_mirror
         return is_inside and bool(is_plain) and self.is_complete and other.is_complete
 
+    def is_covered(self, steps: Sequence[_Step]) -> bool:
+        """Whether one of these steps restores this folder's files too."""
+        return any(step.covers(self) for step in steps)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FolderRestorePlan:
@@ -127,13 +132,13 @@ def plan_folder_restore(
     planner = _Planner(session, found, observed, mode=mode, salvages=salvages)
     planner.created.update(created)
     folders = mounted_folders(replace(found.backup.release, services=tuple(services)), with_files=True)
-    if mode == "overwrite" and folders and not planner.mirrored and not any(each.snapshots for each in found.backup.folders):
+    if mode == "overwrite" and folders and not planner.mirrored and not has_snapshots(found.backup):
         message = f"the backup of {time_text(found.backup.taken_ms)} has no host folders; nothing was changed"
         raise ConflictError(message, hint="choose one at a target from --list, or omit --folders overwrite")
     for mounted in folders:
         planner.add(mounted)
     planner.check_none_lacking()
-    steps = [step for step in planner.steps if not any(other.covers(step) for other in planner.steps)]
+    steps = [step for step in planner.steps if not step.is_covered(planner.steps)]
     return FolderRestorePlan(
         owner=session.owner,
         questions=tuple(planner.questions),
@@ -141,17 +146,30 @@ def plan_folder_restore(
         # A folder comes before those inside it.
         steps=tuple(sorted(steps, key=lambda step: step.path)),
         offers=tuple(planner.offers),
-        included=tuple(each.share for each in found.backup.folders if each.snapshots or each.error or each.is_mirrored),
-        kinds={each.share: kind for each in found.backup.folders if (kind := FolderKind.parse(each.kind))},
+        included=tuple(each.share for each in found.backup.folders if _was_included(each)),
+        kinds=_recorded_kinds(found.backup.folders),
         created=frozenset(planner.created),
     )
 
 
+def _was_included(saved: SavedFolder) -> bool:
+    return bool(saved.snapshots or saved.error or saved.is_mirrored)
+
+
+def _recorded_kinds(folders: Sequence[SavedFolder]) -> dict[str, FolderKind]:
+    kinds = {}
+    for folder in folders:
+        if kind := FolderKind.parse(folder.kind):
+            kinds[folder.share] = kind
+    return kinds
+
+
 def stage_folders(session: AppSession, plan: FolderRestorePlan, report: Reporter) -> None:
     """Fetch the files into hidden directories of their folders, which are created if need be. The app may still be running."""
-    for step in (each for each in plan.steps if each.request.task.snapshots):
-        with report.task("", f"fetched the files of {step.path}"):
-            _run(session, step.path, step.request, "stage", _progress(report, step.path))
+    for step in plan.steps:
+        if step.request.task.snapshots:
+            with report.task("", f"fetched the files of {step.path}"):
+                _run(session, step.path, step.request, "stage", _progress(report, step.path))
 
 
 def include_folders(session: AppSession, plan: FolderRestorePlan) -> None:
@@ -179,7 +197,8 @@ def defer_placing(session: AppSession, plan: FolderRestorePlan, node_id: str) ->
 
 def place_deferred(session: AppSession, placing: Placing, report: Reporter) -> list[str]:
     """Put a folder's files in place while the app is stopped, unless that is done. Return the paths of the damaged files."""
-    started_s, on_progress = time.monotonic(), _progress(report, "a host folder")
+    started_s = time.monotonic()
+    on_progress = _progress(report, "a host folder")
     result = _request(session, RUN_DEFERRED_FOLDER_TASK, placing.task, placing.task.digest, on_progress)
     return _report_placed(result, report, overwrites=placing.overwrites, since_s=started_s)
 
@@ -220,7 +239,8 @@ class _Planner:
         """The folders that the restore cannot provide, and why."""
         backup = found.backup
         has_mirror = any(volume.name == mirror_name(backup.app) for volume in backup.volumes)
-        self.mirrored = written_host_paths(each.spec for each in backup.release.services if each.spec.runs_in and has_mirror)
+        containers = [each.spec for each in backup.release.services if each.spec.runs_in]
+        self.mirrored = written_host_paths(containers if has_mirror else ())
         """The shares of the folders of which the restored mirror may have a copy."""
 
     def add(self, folder: MountedFolder) -> None:
@@ -256,7 +276,7 @@ class _Planner:
             raise self._not_offered(first, f"it {why}, and its node does not offer it", others=list(self.lacking)[1:])
 
     def _is_wholly_mirrored(self, folder: MountedFolder, saved: SavedFolder | None) -> bool:
-        """A point of the cluster does not say so, but the folder's kind does."""
+        """Whether the mirror has all of a folder. For a point of the cluster, only the folder's kind shows that."""
         if folder.share not in self.mirrored:
             return False
         if saved is not None:
@@ -277,7 +297,8 @@ class _Planner:
         else:
             self.questions.append(f"{folder.path} would go back too; what that replaces is kept in .formation-replaced there")
         self.questions += _mount_doubts(folder.path, saved, result)
-        for point in sorted(set(saved.mirrored_mount_points if saved else ()).difference(result.mounted)):
+        mount_points = saved.mirrored_mount_points if saved else ()
+        for point in sorted(set(mount_points).difference(result.mounted)):
             self.questions.append(
                 f"{folder.path}/{point} was a disk of its own; mount it first, or the app may have to wait for it"
             )
@@ -304,8 +325,11 @@ class _Planner:
 
     def _mirrored_paths(self, saved: SavedFolder) -> tuple[str, ...]:
         """Return the databases and the state folders in a library."""
-        inner = (each.path for each in self._found.backup.folders if each.is_mirrored and each.node_id == saved.node_id)
-        return (*saved.mirrored, *(path.removeprefix(f"{saved.path}/") for path in inner if path.startswith(f"{saved.path}/")))
+        prefix = f"{saved.path}/"
+        same_node = [each for each in self._found.backup.folders if each.node_id == saved.node_id]
+        states = [each.path for each in same_node if each.is_mirrored]
+        inner = [path.removeprefix(prefix) for path in states if path.startswith(prefix)]
+        return (*saved.mirrored, *inner)
 
     def _saved(self, folder: MountedFolder) -> SavedFolder | None:
         same = [each for each in self._found.backup.folders if each.share == folder.share]
@@ -349,23 +373,23 @@ class _Planner:
             self.questions.append(f"{changed} in {path} would be replaced, and kept in a hidden directory there")
         elif result.changed_count:
             self.notes.append(_kept_text(path, result))
-        if (result.missing_count or task.overwrites or not result.exists) and (others := self._other_users(folder)):
+        is_written = result.missing_count or task.overwrites or not result.exists
+        others = self._other_users(folder) if is_written else []
+        if others:
             self.questions.append(f"{path} is also used by {', '.join(others)}, which would keep running")
 
     def _other_users(self, folder: MountedFolder) -> list[str]:
-        others = (
-            vm
-            for vm in self._observed.vms.values()
-            if vm not in self._observed.members() and vm.node_id == folder.node_id and not vm.spec.clone_of
-        )
-        return sorted(vm.spec.name for vm in others if any(share.name == folder.share for share in vm.spec.shares))
+        """Return the names of the VMs outside the app that use a folder. Clones do not count."""
+        names = []
+        for vm in self._observed.vms.values():
+            is_neighbour = vm not in self._observed.members() and vm.node_id == folder.node_id and not vm.spec.clone_of
+            if is_neighbour and any(share.name == folder.share for share in vm.spec.shares):
+                names.append(vm.spec.name)
+        return sorted(names)
 
     def _leave(self, folder: MountedFolder, saved: SavedFolder | None, *, is_offered: bool) -> None:
-        why = (
-            "is not restored"
-            if self._is_wholly_mirrored(folder, saved) or (saved is not None and saved.snapshots)
-            else "is not in this backup"
-        )
+        is_in_backup = self._is_wholly_mirrored(folder, saved) or (saved is not None and saved.snapshots)
+        why = "is not restored" if is_in_backup else "is not in this backup"
         if saved is not None and saved.error and self._mode != "keep":
             has_copy = folder.share in self.mirrored and (FolderKind.parse(saved.kind) or FolderKind.LIBRARY).is_state
             effect = "could not be read, and would go back to its last copy before this backup" if has_copy else why
@@ -392,7 +416,8 @@ class _Planner:
         owner = self._session.owner
         command = " && ".join(offer_command(each.path, owner, is_read_only=each.is_read_only) for each in (folder, *others))
         message = f"cannot restore {self._session.name} without its host folder {folder.path}: {why}"
-        message += f"; the same holds for {', '.join(each.path for each in others)}" if others else ""
+        if others:
+            message += f"; the same holds for {', '.join(each.path for each in others)}"
         return ConflictError(message, hint=f"mount or create it, and run this on its machine: {command}")
 
 

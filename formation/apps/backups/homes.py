@@ -8,9 +8,7 @@ from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Target
 from formation.core.app import ServiceRelease
-from formation.core.errors import (
-    ConflictError,
-)
+from formation.core.errors import ConflictError
 from formation.core.model.restriction import permits
 from formation.core.share import is_folder, lacking_share, offer_command
 from formation.core.spec import Cordon, VmSpec

@@ -39,8 +39,11 @@ def target_rows(catalog: Catalog, warn: Callable[[str], None]) -> Iterator[Liste
             continue
         row = cluster_row(stored.name.app, stored.name.taken_ms)
         row["source"] = source_text(stored.source)
-        if isinstance(found := catalog.open(stored), Found):
-            row["machine"], row["contents"], row["warnings"] = found.machine, found.contents, list(found.backup.warnings)
+        found = catalog.open(stored)
+        if isinstance(found, Found):
+            row["machine"] = found.machine
+            row["contents"] = found.contents
+            row["warnings"] = list(found.backup.warnings)
             row["volumes"] = {volume.name: volume.data_bytes for volume in found.backup.volumes}
         else:
             row["machine"] = stored.name.writer[:MACHINE_ID_LENGTH]

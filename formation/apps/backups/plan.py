@@ -35,12 +35,7 @@ from formation.client.copies.lookup import time_text
 from formation.client.intents import now_ms
 from formation.client.vm_request import nodes_older_than
 from formation.core.crypto.keys import KeyPair
-from formation.core.errors import (
-    ConflictError,
-    FormationError,
-    UnavailableError,
-    UsageError,
-)
+from formation.core.errors import ConflictError, FormationError, UnavailableError, UsageError
 from formation.core.event.volumes import RestoredVolume
 from formation.core.ids import digest_of
 from formation.core.model.copies import PointRef

@@ -6,6 +6,7 @@ import math
 from collections.abc import Collection, Iterator
 
 from formation.api.backups import ShownBackups, ShownPoint
+from formation.apps.backups.releases import services_of, volumes_of
 from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.backup.target.record import AppBackup, SavedVolume
@@ -22,9 +23,11 @@ class ClusterPoints:
     """Finds those backups."""
 
     def __init__(self, session: AppSession, observed: Observed, key: KeyPair) -> None:
-        self._observed, self._key, self._backups = observed, key, Backups(session.api, lambda: session.signer)
+        self._observed, self._key = observed, key
+        self._backups = Backups(session.api, lambda: session.signer)
         self._catalog = Resolver(session.api, session.owner).catalog()
-        self._unused = {row["name"] for row in session.volumes() if row["state"] in ("new", "attaching") and not row["node_id"]}
+        unplaced = [row for row in session.volumes() if not row["node_id"]]
+        self._unused = {row["name"] for row in unplaced if row["state"] in ("new", "attaching")}
 
     def times_ms(self) -> list[int]:
         """Return the times of the points of the app's volumes, oldest first."""
@@ -36,7 +39,8 @@ class ClusterPoints:
 
     def last_requested_ms(self) -> int | None:
         """Return the time of the last `back_up_in_cluster`."""
-        return max((int(m[1]) for point in self._all_points() if (m := APP_BACKUP_NAME.fullmatch(point["name"]))), default=None)
+        matches = [APP_BACKUP_NAME.fullmatch(point["name"]) for point in self._all_points()]
+        return max((int(match[1]) for match in matches if match), default=None)
 
     def find(self, until_ms: int | None, only: Collection[str] = ()) -> AppBackup | None:
         """Return the app as it was at a time, or as in the newest points; None if one of its volumes has no such point.
@@ -51,8 +55,9 @@ class ClusterPoints:
             releases = [kept[0]]
         if not releases:
             return None
-        release, volumes = release_in_use(releases), []
-        for name in sorted({name for service in release.services for name in service.spec.named_volumes}):
+        release = release_in_use(releases)
+        volumes = []
+        for name in sorted(volumes_of(release.services)):
             if found := self._find_volume(name, until_ms):
                 volumes.append(found)
             elif name not in self._unused and (not only or name in only):
@@ -69,25 +74,30 @@ class ClusterPoints:
         )
 
     def _find_volume(self, name: str, until_ms: int | None) -> SavedVolume | None:
-        def order(pair: tuple[ShownBackups, ShownPoint]) -> tuple[bool, int]:
-            is_named = pair[1]["name"] == f"app-backup-{until_ms}"
-            return is_named, pair[1]["taken_ms"]
+        def is_named(point: ShownPoint) -> bool:
+            return point["name"] == f"app-backup-{until_ms}"
 
-        for backups, point in sorted(self._points(name), key=order, reverse=True):
-            if until_ms is None or point["taken_ms"] <= until_ms or order((backups, point))[0]:
+        def preference(pair: tuple[ShownBackups, ShownPoint]) -> tuple[bool, int]:
+            _, point = pair
+            return is_named(point), point["taken_ms"]
+
+        for backups, point in sorted(self._points(name), key=preference, reverse=True):
+            if until_ms is None or point["taken_ms"] <= until_ms or is_named(point):
                 manifest, attachment = self._backups.contents(backups, point, key=self._key, is_whole=True)
-                volumes, typed = {each.name: each for each in attachment.spec.volumes}, set_of(backups)
+                volumes = {each.name: each for each in attachment.spec.volumes}
+                typed = set_of(backups)
                 if name in dict(manifest.disks).keys() & volumes.keys() & set(attachment.spec.named_volumes):
                     return SavedVolume.of(volumes[name], typed, typed.points[backups["points"].index(point)])
         return None
 
     def _all_points(self) -> Iterator[ShownPoint]:
-        names = {name for release in self._observed.releases for each in release.services for name in each.spec.named_volumes}
-        return (point for name in names for _, point in self._points(name))
+        for name in volumes_of(services_of(self._observed.releases)):
+            for _, point in self._points(name):
+                yield point
 
     def _points(self, volume: str) -> Iterator[tuple[ShownBackups, ShownPoint]]:
         """Yield the reachable points that may have a volume."""
-        specs = (service.spec for release in self._observed.releases for service in release.services)
+        specs = [service.spec for service in services_of(self._observed.releases)]
         users = {spec.name for spec in specs if volume in spec.named_volumes}
         users |= {each["name"] for each in self._catalog.sets if volume in each["newest_disks"]}
         if history := self._catalog.of_volume(volume, users=users):

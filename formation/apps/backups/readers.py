@@ -30,14 +30,16 @@ class NodeReader:
 
     def records(self, source: Source, app: str = "") -> list[Stored]:
         """List the records of all apps. The node also sends those of `app`, which saves a connection for each."""
-        files, truncated = defaultdict[str, bytearray](bytearray), []
+        files = defaultdict[str, bytearray](bytearray)
+        truncated = []
         for line in self._targets.start(READ_APP_BACKUP, body={"source": source, "app": app}):
             files[line.get("record", "")] += b64decode(line.get("piece", ""))
             if name := parse_backup_name(line.get("truncated", "")):
                 truncated.append(Stored(source, name, is_truncated=True))
         self._received[source] = files
-        names = filter(None, map(parse_backup_name, files[""].decode().split()))
-        return [*(Stored(source, name) for name in names), *truncated]
+        names = [parse_backup_name(text) for text in files[""].decode().split()]
+        whole = [Stored(source, name) for name in names if name]
+        return whole + truncated
 
     def read(self, stored: Stored) -> bytes:
         """Return a record that was listed."""
@@ -51,7 +53,7 @@ class NodeReader:
         done = threading.Event()
 
         def keep_open() -> None:
-            """The node ends a response that nobody reads."""
+            """Keep reading the response, because the node ends one that nobody reads."""
             with suppress(FormationError):
                 while not done.is_set() and next(lines, None):
                     pass
@@ -79,7 +81,8 @@ class DirectReader:
     def records(self, source: Source, _app: str = "") -> list[Stored]:
         """List the records of all apps."""
         whole = [Stored(source, name) for name in list_backups(self.storage)]
-        return [*whole, *(Stored(source, name, is_truncated=True) for name in broken_records(self.storage))]
+        truncated = [Stored(source, name, is_truncated=True) for name in broken_records(self.storage)]
+        return whole + truncated
 
     def read(self, stored: Stored) -> bytes:
         """Return a record."""
@@ -88,9 +91,8 @@ class DirectReader:
     @contextmanager
     def objects(self, found: Found, cache: Path) -> Iterator[ReadObjects]:
         """Provide the objects of a backup. The index of its packs goes to the directory `cache`."""
-        with closing(
-            Packs(self.storage, packs_folder(found.backup.app, found.writer), cache / "packs.db", lambda: None)
-        ) as packs:
+        folder = packs_folder(found.backup.app, found.writer)
+        with closing(Packs(self.storage, folder, cache / "packs.db", lambda: None)) as packs:
             packs.refresh()
             yield packs.read
 

@@ -63,7 +63,10 @@ class ReplacementRequest(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def events(self) -> list[Event]:
         """The events that its workflow's scope must permit."""
-        return [VolumesRestored(volumes=self.volumes), *filter(None, [self.release.event])]
+        events: list[Event] = [VolumesRestored(volumes=self.volumes)]
+        if self.release.event is not None:
+            events.append(self.release.event)
+        return events
 
 
 def replacement_request(
@@ -151,7 +154,9 @@ class Replacement:
         except FormationError as exc:
             if exc.retryable and self._turn.may_retry:
                 raise
-            if self._turn.may_retry and not isinstance(exc, DataLostError) and (node := self._absent_node(self._homes())):
+            may_wait = self._turn.may_retry and not isinstance(exc, DataLostError)
+            node = self._absent_node(self._homes()) if may_wait else ""
+            if node:
                 raise UnavailableError(f"{node} is unreachable", hint="formation node list") from exc
             error = FormationError(exc.message, hint=exc.hint) if exc.retryable else exc
             self._journal.save("given_up", error.code)
@@ -178,9 +183,13 @@ class Replacement:
     def _start_stranded(self, way_back: ReleaseRequest) -> None:
         """Start the VMs that the restore has stopped on a node which is now lost. A stopped VM does not fail over."""
         left_alone = way_back.options.stopped | way_back.options.untouched
-        vms = (vm for vm in self._session.observe().members() if _can_fail_over(vm) and service_of(vm.spec) not in left_alone)
-        starts = tuple(StartVm(vm.spec.name) for vm in vms if vm.spec.job is None and self._absent_node([vm.node_id]))
-        Deployer(self._session, self._turn.report, number=way_back.number, beat=self._turn.beat).apply(Plan(first=starts))
+        starts = []
+        for vm in self._session.observe().members():
+            should_run = service_of(vm.spec) not in left_alone and vm.spec.job is None
+            if _can_fail_over(vm) and should_run and self._absent_node([vm.node_id]):
+                starts.append(StartVm(vm.spec.name))
+        deployer = Deployer(self._session, self._turn.report, number=way_back.number, beat=self._turn.beat)
+        deployer.apply(Plan(first=tuple(starts)))
 
     def deploy(self) -> int:
         """Carry out only the last step, on volumes that have been replaced."""
@@ -189,7 +198,8 @@ class Replacement:
             return release.number
         self._await(self._absent_home, may_go_back=False)
         observed = self._session.observe()
-        if observed.number == self._request.after and (problems := plan_release(target, observed).problems):
+        problems = plan_release(target, observed).problems if observed.number == self._request.after else ()
+        if problems:
             raise ConflictError(f"its volumes are restored, but {problems[0].message}", hint=problems[0].hint)
         return Rollout(self._turn, release, session=self._session, journal=self._journal.part("release")).run()
 
@@ -207,13 +217,16 @@ class Replacement:
 
     def _homes(self, *, without_failover: bool = False) -> set[str]:
         """Return the nodes that have the volumes' data now, or only that data which cannot fail over."""
-        observed, names = self._session.observe(), {volume.name for volume in self._request.volumes}
+        observed = self._session.observe()
+        names = {volume.name for volume in self._request.volumes}
         if without_failover:
-            names -= {name for vm in observed.members() if _can_fail_over(vm) for name in vm.spec.named_volumes}
+            for vm in observed.members():
+                if _can_fail_over(vm):
+                    names.difference_update(vm.spec.named_volumes)
         return set(map(observed.home_of, names)) - {""}
 
     def _absent_home(self) -> str:
-        """A volume that a VM has may have failed over since."""
+        """Name an unreachable node that has a free volume. A volume that a VM has may have failed over since."""
         names = {volume.name for volume in self._request.volumes}
         rows = [row for row in self._session.volumes() if row["name"] in names and not row["vm_id"]]
         unread = {row["name"] for row in rows if row["state"] == "recovered"}
@@ -222,7 +235,8 @@ class Replacement:
 
     def _absent_data(self) -> str:
         volumes = self._request.volumes
-        return self._absent_node({*self._needed_nodes, *(volume.node_id for volume in volumes)}) or self._absent_holder(volumes)
+        homes = {volume.node_id for volume in volumes}
+        return self._absent_node(homes.union(self._needed_nodes)) or self._absent_holder(volumes)
 
     def _absent_holder(self, volumes: Sequence[RestoredVolume]) -> str:
         for ref in dict.fromkeys(volume.point for volume in volumes if volume.point):
@@ -295,7 +309,8 @@ class _Swap:
 
     def observe(self) -> Observed:
         """Return the app, or raise `SupersededError` if it has another release."""
-        if (observed := self._session.observe()).number != self._number:
+        observed = self._session.observe()
+        if observed.number != self._number:
             raise self._superseded()
         return observed
 
@@ -305,11 +320,11 @@ class _Swap:
             return False
         observed, partial = self.observe(), self._partial
         replaced = observed if partial is None else replaced_part(observed, partial)
-        if (removal := plan_removal(replaced)).losses:
+        removal = plan_removal(replaced)
+        if removal.losses:
             raise ConflictError(f"the restore would now also delete {removal.losses[0]}", hint=_AGAIN)
-        self._deployer.apply(
-            Plan(first=() if partial is None else container_stops(observed, partial), services=removal.services)
-        )
+        stops = () if partial is None else container_stops(observed, partial)
+        self._deployer.apply(Plan(first=stops, services=removal.services))
         holders = {vm.spec.name for vm in replaced.members() if vm.spec.named_volumes}
         if partial is not None:
             holders |= self._detach_volumes(partial)
@@ -319,21 +334,24 @@ class _Swap:
                 with suppress(QuorumError):
                     self._await_release(row["name"])
         self._journal.save("former_disks", {row["name"]: row["disk_id"] for row in self._rows() if row["disk_id"]})
-        return set() < holders <= self._deployer.backed_up
+        return bool(holders) and holders <= self._deployer.backed_up
 
     def submit(self) -> None:
         """Replace the volumes, unless somebody has used them since they became free."""
         self.observe()
         former = self.former_disks() or {}
-        if any(row["vm_id"] or row["disk_id"] != former.get(row["name"], row["disk_id"]) for row in self._rows()):
-            raise self._superseded()
+        for row in self._rows():
+            has_other_disk = row["name"] in former and row["disk_id"] != former[row["name"]]
+            if row["vm_id"] or has_other_disk:
+                raise self._superseded()
         if self._volumes:
             self._session.submit(VolumesRestored(volumes=tuple(self._volumes.values())), self._session.owner)
         self._journal.save("is_replaced", value=True)
 
     def _detach_volumes(self, partial: Target) -> set[str]:
         """Take the volumes from the app VMs that stay, and return the names of the VMs that had any."""
-        observed, holders = self._session.observe(), set()
+        observed = self._session.observe()
+        holders = set()
         for vm in kept_app_vms(observed, partial):
             if names := [name for name in vm.spec.named_volumes if name in self._volumes]:
                 self._deployer.apply(Plan(first=tuple(detach_volumes(vm, names, is_required=False))))

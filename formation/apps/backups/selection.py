@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from formation.apps.backups.catalog import MACHINE_ID_LENGTH, Catalog, Found, Stored
+from formation.apps.backups.releases import volumes_of
 from formation.backup.target.record import AppBackup, SavedVolume
 from formation.client.copies.lookup import parse_time_ms, time_text
 from formation.compose.names import volume_name
@@ -47,7 +48,10 @@ class Wanted:
 
     def full_names(self, app: str) -> set[str]:
         """Return all names that `volumes` may stand for."""
-        return {name for given in self.volumes for name in volume_names(app, given)}
+        names: set[str] = set()
+        for given in self.volumes:
+            names.update(volume_names(app, given))
+        return names
 
 
 @dataclass(slots=True)
@@ -79,21 +83,22 @@ def volume_names(app: str, given: str) -> tuple[str, ...]:
     return given, volume_name(f"{app}_{given}"), volume_name(given)
 
 
-def mounted_volumes(backup: AppBackup) -> set[str]:
-    """Return the volumes that a backup's release uses."""
-    return {name for service in backup.release.services for name in service.spec.named_volumes}
+def has_snapshots(backup: AppBackup) -> bool:
+    """Whether a backup has a snapshot of any host folder."""
+    return any(each.snapshots for each in backup.folders)
 
 
 def has_same_data(left: AppBackup, right: AppBackup) -> bool:
     """Whether two backups are known to be identical, which the snapshots of host folders do not tell."""
-    if any(each.snapshots for each in left.folders):
+    if has_snapshots(left):
         return False
     return [(each.name, each.root) for each in left.volumes] == [(each.name, each.root) for each in right.volumes]
 
 
 def point_questions(volume: SavedVolume, sizes_bytes: Mapping[int, int]) -> Iterator[str]:
     """Compare a point of the cluster with the volume's recent ones, whose sizes are given by their times."""
-    for taken_ms in sorted((each for each in sizes_bytes if 0 < volume.taken_ms - each < SETTLED_AFTER_MS), reverse=True):
+    recent_ms = [each for each in sizes_bytes if 0 < volume.taken_ms - each < SETTLED_AFTER_MS]
+    for taken_ms in sorted(recent_ms, reverse=True):
         if loss := next(_shrinkage(f"point of {volume.name}", sizes_bytes[taken_ms], volume.size_bytes), None):
             yield f"this backup {loss.text} an earlier one; --at {time_text(taken_ms)} chooses that one"
             return
@@ -111,7 +116,8 @@ class Selection:
         for stored in sorted(catalog.records, key=self._position, reverse=True):
             if wanted.until_ms is None or stored.name.taken_ms <= wanted.until_ms:
                 self._series[stored.source, stored.name.writer].append(stored)
-        self._lasts = sorted(filter(None, map(self._last, self._series.values())), key=self._recency, reverse=True)
+        lasts = [self._last(series) for series in self._series.values()]
+        self._lasts = sorted((each for each in lasts if each is not None), key=self._recency, reverse=True)
         self._own_writers = {each.writer for each in self._lasts if is_own(each)}
 
     def choose(self) -> Choice | None:
@@ -129,7 +135,7 @@ class Selection:
         return choice
 
     def _position(self, stored: Stored) -> tuple[int, int]:
-        """A machine numbers its backups, so a wrong clock cannot change which is the last one."""
+        """Order records by their number unless a time is wanted, so that a wrong clock cannot change which is the last."""
         name = stored.name
         return (name.number, name.taken_ms) if self._wanted.until_ms is None else (name.taken_ms, name.number)
 
@@ -147,26 +153,25 @@ class Selection:
     def _before(self, found: Found) -> Iterator[Found]:
         """Yield the earlier backups of the same machine or cluster at all targets, newest first."""
         writers = self._own_writers if found.writer in self._own_writers else {found.writer}
-        records = [
-            each for each in self._catalog.records if each.name.writer in writers and each.name.taken_ms < found.until_ms
-        ]
+        same_writer = [each for each in self._catalog.records if each.name.writer in writers]
+        records = [each for each in same_writer if each.name.taken_ms < found.until_ms]
         return self._readable(sorted(records, key=lambda each: each.name.taken_ms, reverse=True))
 
     def _of_wanted_machine(self) -> list[Found]:
         if not (machine := self._wanted.machine):
             return self._lasts
-        if found := [
-            each for each in self._lasts if machine in (each.backup.node_name, _short_id(each), each.writer, each.machine)
-        ]:
+        if found := [each for each in self._lasts if machine in _machine_names(each)]:
             return found
         known = ", ".join(sorted({each.machine for each in self._lasts}))
         raise NotFoundError(f"no such backup was made by a machine {machine[:80]!r}", hint=f"there are backups by {known}")
 
     def _compare_machines(self, choice: Choice, eligible: Sequence[Found]) -> None:
-        found, rivals = choice.found, {each.writer for each in eligible}
+        found = choice.found
+        rivals = {each.writer for each in eligible}
         first_ms = min(each.name.taken_ms for each in self._catalog.records if each.name.writer == found.writer)
         is_named = bool(self._wanted.machine) or self._wanted.names(found.until_ms)
-        for other in {each.writer: each for each in reversed(self._lasts)}.values():
+        newest_by_writer = {each.writer: each for each in reversed(self._lasts)}
+        for other in newest_by_writer.values():
             if other.writer == found.writer or {other.writer, found.writer} <= self._own_writers:
                 continue
             text = (
@@ -175,10 +180,11 @@ class Selection:
             hint = f"choose with --machine {_short_id(found)} or --machine {_short_id(other)}; --list shows their backups"
             # A new machine that ran `up` before the restore has made backups of an empty app.
             is_successor = found.until_ms - first_ms < SETTLED_AFTER_MS and not is_named
+            loss = next(self._losses(other.backup, found.backup), None) if is_successor else None
             if other.writer in rivals and other.until_ms >= first_ms:
                 message = f"machines {found.machine} and {other.machine} both make backups of {found.backup.app}"
                 choice.objections.append(ConflictError(message, hint=hint))
-            elif is_successor and (loss := next(self._losses(other.backup, found.backup), None)):
+            elif loss is not None:
                 message = f"the last backup by machine {found.machine} {loss.text} the one by machine {other.machine}"
                 choice.questions.append(f"{message}; --machine {_short_id(other)} chooses that one")
             else:
@@ -205,10 +211,13 @@ class Selection:
 
     def _compare_earlier(self, choice: Choice) -> None:
         """Find each volume that went missing or shrank between two backups, and has not come back since."""
-        found, later, reported = choice.found, choice.found, set[str]()
+        found = later = choice.found
+        reported: set[str] = set()
         for earlier in self._before(found):
             sudden = {loss.subject for loss in self._losses(earlier.backup, later.backup)} - reported
-            for loss in (each for each in self._losses(earlier.backup, found.backup) if each.subject in sudden):
+            for loss in self._losses(earlier.backup, found.backup):
+                if loss.subject not in sudden:
+                    continue
                 reported.add(loss.subject)
                 at, before = time_text(found.until_ms), time_text(earlier.until_ms)
                 text = f"the backup of {at} {loss.text} the one of {before}"
@@ -222,13 +231,16 @@ class Selection:
             later = earlier
 
     def _losses(self, earlier: AppBackup, later: AppBackup) -> Iterator[_Loss]:
-        volumes, only = {each.name: each for each in later.volumes}, self._wanted.full_names(later.app)
-        for old in (each for each in earlier.volumes if not only or each.name in only):
+        volumes = {each.name: each for each in later.volumes}
+        only = self._wanted.full_names(later.app)
+        for old in earlier.volumes:
+            if only and old.name not in only:
+                continue
             if is_mirror_name(old.name) and (old.name not in volumes or not any(each.is_mirrored for each in later.folders)):
                 # Its folders have snapshots instead.
                 continue
             if (new := volumes.get(old.name)) is None:
-                is_needed = old.name in (only or mounted_volumes(later))
+                is_needed = old.name in (only or volumes_of(later.release.services))
                 yield _Loss(f"volume {old.name}", f"lacks volume {old.name}, which is in", is_empty=is_needed)
             elif old.volume_id and new.volume_id not in ("", old.volume_id) and _size_bytes(new) < LOST_BYTES_MIN:
                 yield _Loss(f"volume {old.name}", f"has a new and nearly empty volume {old.name}, in place of that in")
@@ -269,7 +281,9 @@ class _Loss:
 
 def _folder_losses(earlier: AppBackup, later: AppBackup) -> Iterator[_Loss]:
     sizes = {(each.node_id, each.path): each.snapshots[0].size_bytes for each in earlier.folders if each.snapshots}
-    for folder in (each for each in later.folders if (each.node_id, each.path) in sizes):
+    for folder in later.folders:
+        if (folder.node_id, folder.path) not in sizes:
+            continue
         subject = f"host folder {folder.path}"
         if folder.snapshots:
             new_bytes = max(each.size_bytes for each in folder.snapshots)
@@ -290,6 +304,11 @@ def _size_bytes(volume: SavedVolume) -> int:
 
 def _short_id(found: Found) -> str:
     return found.writer[:MACHINE_ID_LENGTH]
+
+
+def _machine_names(found: Found) -> tuple[str, ...]:
+    """Return each name by which the owner may choose a backup's machine."""
+    return found.backup.node_name, _short_id(found), found.writer, found.machine
 
 
 def _outline(found: Found) -> object:

@@ -22,12 +22,14 @@ NAMED_COUNT_MAX = 5
 
 def back_up_in_cluster(session: AppSession, on_progress: OnProgress | None) -> SentBackup:
     """Take and name a point of each of an app's VMs that has volumes."""
-    if not (members := {vm.record.vm_id for vm in session.observe().members()}):
+    members = {vm.record.vm_id for vm in session.observe().members()}
+    if not members:
         raise ConflictError(
             f"{session.name} is down, and there is no backup target", hint="formation backup target add NAME LOCATION"
         )
     vm_ids = sorted({row["vm_id"] for row in session.volumes() if row["state"] == "attached"} & members)
-    taken, taken_ms = take_points(session, vm_ids, on_progress), now_ms()
+    taken = take_points(session, vm_ids, on_progress)
+    taken_ms = now_ms()
     for vm_id, number in taken["numbers"].items():
         session.submit(PointNamed(number=number, name=f"app-backup-{taken_ms}"), vm_id)
         # The points of the VMs that this one has replaced count too.

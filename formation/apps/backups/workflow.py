@@ -54,7 +54,9 @@ def run_restore(turn: Turn, before_start: Callable[[], object] = lambda: None) -
         before_start()
         note_replaced(is_early=request.replaced.is_early)
 
-    needed = {node_id for each in request.placings for node_id in (each.task.node_id, each.folder_node_id)}
+    needed: set[str] = set()
+    for placing in request.placings:
+        needed |= {placing.task.node_id, placing.folder_node_id}
     replacement = Replacement(turn, request.replacement, while_stopped=while_stopped, needed_nodes=needed)
     if request.attempt.replaced is None:
         number = replacement.run()
