@@ -9,6 +9,7 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from formation.apps.backups.releases import volume_holders
 from formation.apps.clones.data import CloneData
 from formation.apps.clones.record import clone_origin
 from formation.apps.clones.target import clone_target
@@ -22,7 +23,7 @@ from formation.apps.engine.turn import TRANSIENT_ERRORS, Turn
 from formation.apps.engine.workflows import carry_out, restriction_of
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Target
-from formation.core.app import Outcome
+from formation.core.app import Outcome, ServiceRelease
 from formation.core.errors import FormationError
 from formation.core.event.apps import AppConcluded, release_event
 from formation.core.event.volumes import RestoredVolume, VolumesRestored
@@ -76,17 +77,16 @@ class ClonePlan(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def _volumes(self, original: Target) -> tuple[RestoredVolume, ...]:
-        users = {name: service for service in original.services for name in service.spec.named_volumes}
-        return tuple(
-            replace(
-                volume,
-                name=clone_volume_name(self.name, volume.name),
-                source_name=volume.name if volume.point else UNSET,
-                node_id=self.homes[user.name],
-                only_on=user.spec.only_on or volume.only_on,
-            )
-            for volume in self.data.volumes
-            if (user := users.get(volume.name))
+        holders = volume_holders(original.services)
+        return tuple(self._volume(each, holders[each.name]) for each in self.data.volumes if each.name in holders)
+
+    def _volume(self, volume: RestoredVolume, holder: ServiceRelease) -> RestoredVolume:
+        return replace(
+            volume,
+            name=clone_volume_name(self.name, volume.name),
+            source_name=volume.name if volume.point else UNSET,
+            node_id=self.homes[holder.name],
+            only_on=holder.spec.only_on or volume.only_on,
         )
 
 
@@ -116,7 +116,8 @@ def create_clone(
     turn: Turn, session: AppSession, request: CloneRequest, *, journal: Journal, files: LocalFiles | None = None
 ) -> None:
     """Carry out what remains of a request, and wait until the services are healthy. It raises as `Rollout.run` does."""
-    if {each.name for each in request.volumes.volumes}.difference(row["name"] for row in session.volumes()):
+    existing = {row["name"] for row in session.volumes()}
+    if any(each.name not in existing for each in request.volumes.volumes):
         session.submit(request.volumes, session.owner)
     try:
         Rollout(turn, request.release, session=session, journal=journal, files=files).run()

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import UNSET
 
 from formation.api.volumes import ShownVolume
+from formation.apps.backups.releases import volumes_of
 from formation.apps.clones.target import unchanged_jobs
 from formation.apps.engine.points import check_has_state, take_points
 from formation.apps.engine.progress import Reporter
@@ -42,7 +43,7 @@ def present_release(observed: Observed) -> AppRelease:
 
 def volumes_with_data(session: AppSession, services: Sequence[ServiceRelease]) -> list[ShownVolume]:
     """Return the volumes of these services, except those that would start empty in the original too."""
-    names = {name for service in services for name in service.spec.named_volumes}
+    names = volumes_of(services)
     used = (row for row in session.volumes() if row["name"] in names)
     return [row for row in used if row["node_id"] or row["state"] not in ("new", "attaching")]
 
@@ -60,10 +61,14 @@ def present_data(
     Raises:
       ConflictError: the present data of a volume is out of reach; with `needs_state`, also that of a host folder.
     """
-    observed, rows, started_s = session.observe(), volumes_with_data(session, services), time.monotonic()
-    taken_ms, succeeded = now_ms(), tuple[str, ...]()
+    observed = session.observe()
+    rows = volumes_with_data(session, services)
+    started_s = time.monotonic()
+    taken_ms = now_ms()
+    succeeded: tuple[str, ...] = ()
     if observed.releases and rows:
-        release, vms = present_release(observed), [vm.record for vm in observed.members()]
+        release = present_release(observed)
+        vms = [vm.record for vm in observed.members()]
         succeeded = unchanged_jobs(services, release, succeeded_jobs(release, vms, until_ms=taken_ms))
 
     def on_progress(activity: str, _done_bytes: int, _total_bytes: int) -> None:
@@ -86,7 +91,8 @@ def present_data(
 
 def _last_point(row: ShownVolume, report: Reporter) -> PointRef:
     """Return the point of a volume that no reachable VM has. `down` takes one after the last write."""
-    if (copy := row["copy"]) is not None and not row["vm_id"]:
+    copy = row["copy"]
+    if copy is not None and not row["vm_id"]:
         if not (copy["is_current"] or row["state"] == "recovered"):
             when = time_text(copy["taken_ms"])
             report("warning", "", f"volume {row['name']} comes from its backup of {when}, which may lack its last writes")

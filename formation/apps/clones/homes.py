@@ -19,7 +19,7 @@ from formation.apps.engine.placement import plan_with_placement
 from formation.apps.engine.session import AppSession
 from formation.apps.engine.urls import node_ports
 from formation.apps.planning.conflicts import find_conflicts
-from formation.apps.planning.observed import Observed
+from formation.apps.planning.observed import Observed, ObservedVm
 from formation.apps.planning.steps import Target
 from formation.client.copies import get_set
 from formation.core.app import ServiceRelease
@@ -39,23 +39,35 @@ class NoRoomError(ConflictError):
 def standbys(session: AppSession, observed: Observed) -> list[str]:
     """Return the nodes that could take over all of an app's data."""
     found = []
-    for vm in (each for each in observed.members() if each.spec.named_volumes):
-        points = get_set(session.api, vm.record.vm_id).points if vm.spec.failover_s and vm.has_points else ()
-        found.append({each for point in points[-1:] for each in point.copy_holders if each != vm.node_id})
+    for vm in observed.members():
+        if vm.spec.named_volumes:
+            holders = newest_copy_holders(session, vm) if vm.spec.failover_s else set()
+            found.append(holders - {vm.node_id})
     return sorted(set.intersection(*found)) if found else []
+
+
+def newest_copy_holders(session: AppSession, vm: ObservedVm) -> set[str]:
+    """Return the ids of the nodes that hold a copy of a VM's newest point."""
+    points = get_set(session.api, vm.record.vm_id).points if vm.has_points else ()
+    return set(points[-1].copy_holders) if points else set()
 
 
 def with_present_restrictions(target: Target, observed: Observed) -> Target:
     """Add the restrictions that the owner has given to the app's VMs by hand."""
-    services = tuple(
-        replace(each, spec=replace(each.spec, only_on=restriction(each, target.services, observed))) for each in target.services
-    )
-    return dataclasses.replace(target, services=services)
+    services = []
+    for service in target.services:
+        only_on = restriction(service, target.services, observed)
+        services.append(replace(service, spec=replace(service.spec, only_on=only_on)))
+    return dataclasses.replace(target, services=tuple(services))
 
 
 def stored_bytes(volumes: Iterable[ShownVolume]) -> dict[str, int]:
     """Return the space that each volume takes, as far as its node has reported it."""
-    return {row["name"]: use["stored_bytes"] if (use := row.get("use")) else row["used_mib"] * MIB for row in volumes}
+    sizes_bytes = {}
+    for row in volumes:
+        use = row.get("use")
+        sizes_bytes[row["name"]] = use["stored_bytes"] if use else row["used_mib"] * MIB
+    return sizes_bytes
 
 
 def choose_homes(
@@ -80,11 +92,13 @@ def choose_homes(
       ConflictError: the name of one of its VMs is taken.
     """
     _check_names(session, clone_target(session.name, target))
-    vms, here = [each for each in target.services if not each.spec.runs_in], node_ports(session.api)["node_id"]
+    vms = [each for each in target.services if not each.spec.runs_in]
+    here = node_ports(session.api)["node_id"]
     reasons = []
     for node_id in dict.fromkeys(nodes):
         homes = {each.name: _bound_node(each, fixed or {}) or node_id or _beside(each, observed, here) for each in vms}
-        if not (reason := _why_unfit(session, target, homes) or _why_too_large(session, vms, homes, sizes_bytes)):
+        reason = _why_unfit(session, target, homes) or _why_too_large(session, vms, homes, sizes_bytes)
+        if not reason:
             return homes
         reasons.append(reason)
     raise NoRoomError(
@@ -118,12 +132,13 @@ def _why_unfit(session: AppSession, target: Target, homes: Mapping[str, str]) ->
 def _why_too_large(
     session: AppSession, vms: Sequence[ServiceRelease], homes: Mapping[str, str], sizes_bytes: Mapping[str, int]
 ) -> str:
-    """Placement counts growing volumes as empty ones."""
+    """Name a node that lacks the space for the data; empty if none does. Placement counts growing volumes as empty."""
     needed_bytes = Counter[str]()
     for each in vms:
         needed_bytes[homes[each.name]] += sum(sizes_bytes.get(name, 0) for name in each.spec.named_volumes)
     for node in session.nodes():
         free_bytes = max(0, node["capacity"]["disk_gib"] - node["promised"]["disk_gib"]) * GIB
-        if (size_bytes := needed_bytes[node["node_id"]]) > free_bytes:
+        size_bytes = needed_bytes[node["node_id"]]
+        if size_bytes > free_bytes:
             return f"its data takes {format_size(size_bytes)}, and {node['name']} has {format_size(free_bytes)} free"
     return ""

@@ -43,7 +43,10 @@ def clone_app(
     if not _join(session, report, original, is_sealed=is_sealed):
         _check_name_is_free(session, original)
         source = find_source()
-        if (questions := [*source.questions, *(() if is_sealed else _shared_writes(source.target))]) and not yes:
+        questions = list(source.questions)
+        if not is_sealed:
+            questions += _shared_writes(source.target)
+        if questions and not yes:
             raise UsageError(
                 f"{'; '.join(questions)}; nothing was changed", hint="confirm it with --yes, or yes=True in Python"
             )
@@ -117,10 +120,12 @@ def _join(session: AppSession, report: Reporter, original: str, *, is_sealed: bo
 
 
 def _check_name_is_free(session: AppSession, original: str) -> None:
-    """Only a clone of the same app whose creation was cancelled makes way."""
-    if is_real_app(observed := session.observe()):
+    """Raise `ConflictError` if the name is taken. Only a clone of the same app whose creation was cancelled makes way."""
+    observed = session.observe()
+    if is_real_app(observed):
         raise ConflictError(f"there is an app named {session.name} already", hint="choose another name for the clone")
-    if observed.app is not None and (status := clone_status(session.api, observed.app)):
+    status = None if observed.app is None else clone_status(session.api, observed.app)
+    if status is not None:
         is_unfinished = observed.releases[-1].outcome is Outcome.APPLYING and not status["is_kept"]
         if not (is_unfinished and status["original"] == original):
             raise _taken(session.name)
@@ -132,7 +137,9 @@ def _taken(name: str) -> ConflictError:
 
 
 def _shared_writes(target: Target) -> Iterator[str]:
-    for service in (each for each in target.services if not each.spec.is_app_vm):
+    for service in target.services:
+        if service.spec.is_app_vm:
+            continue
         for path in service.spec.outside_paths:
             yield f"without the seal, {service.name} would change the original's files in {path}"
 

@@ -54,7 +54,8 @@ def clone_status(api: Client, app: AppRecord) -> CloneStatus | None:
     """Describe an app if it is a clone."""
     if not is_clone(app):
         return None
-    release, expiry = app.releases[-1], get_workflow(api, app.owner, expiry_name(app.name))
+    release = app.releases[-1]
+    expiry = get_workflow(api, app.owner, expiry_name(app.name))
     taken = release.origin.removeprefix(_ORIGIN_PREFIX)[:_TIME_LENGTH_MAX]
     expires_ms = 0 if expiry is None or expiry.is_ended or unpack(expiry.request, ExpiryRequest).spares(app) else expiry.due_ms
     return CloneStatus(

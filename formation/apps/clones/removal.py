@@ -44,7 +44,8 @@ def remove_clone(
     Args:
       keeps_fetched: the disks that were fetched for its successor stay.
     """
-    if is_real_app(observed := session.observe()):
+    observed = session.observe()
+    if is_real_app(observed):
         raise ConflictError(f"{session.name} is an app, and no clone", hint=f"formation app show {session.name}")
     users = {"", *(vm.record.vm_id for vm in observed.members())}
     prefix = clone_prefix(session.name)
@@ -78,7 +79,8 @@ def schedule_expiry(session: AppSession, lifetime_s: float | None, homes: Iterab
 
 def cancel_expiry(session: AppSession) -> None:
     """Let the session's clone stay until its owner removes it."""
-    if (expiry := get_workflow(session.api, session.owner, expiry_name(session.name))) is not None and not expiry.is_ended:
+    expiry = get_workflow(session.api, session.owner, expiry_name(session.name))
+    if expiry is not None and not expiry.is_ended:
         cancel(session, expiry)
 
 
@@ -87,7 +89,8 @@ def run_expiry(turn: Turn) -> Postponed | None:
     session = turn.session
     if _is_in_use(session):
         return Postponed(now_ms() + RETRY_MS)
-    if is_real_app(observed := session.observe()) or turn.request(ExpiryRequest).spares(observed.app):
+    observed = session.observe()
+    if is_real_app(observed) or turn.request(ExpiryRequest).spares(observed.app):
         return None
     try:
         remove_clone(session, turn.report)

@@ -84,7 +84,8 @@ class Past:
         if self._found.source is None:
             nodes = (BESIDE_ORIGINAL, *standbys(self._session, self._observed), self._here)
             return choose_homes(clone, self._observed, self.target, nodes, sizes_bytes=sizes_bytes)
-        for spec in (each.spec for each in self.target.services if each.spec.named_volumes):
+        holders = [each.spec for each in self.target.services if each.spec.named_volumes]
+        for spec in holders:
             if not permits(spec.only_on, self._here) or spec.require.get(NODE_ID_LABEL, self._here) != self._here:
                 raise ConflictError(
                     f"{spec.name} is tied to another node than the one that reads {source_text(self._found.source)}",
@@ -101,7 +102,8 @@ class Past:
         if plan.found.source is None:
             volumes = from_cluster(session, plan)
         else:
-            volumes = Fetch(session, plan, self._report, {name: clone_volume_name(clone, name) for name in plan.homes}).run()
+            stored_as = {name: clone_volume_name(clone, name) for name in plan.homes}
+            volumes = Fetch(session, plan, self._report, stored_as).run()
         for set_id, node_id in sorted({(each.point.set_id, each.node_id) for each in volumes if each.point}):
             send_keys(session.api, get_set(session.api, set_id), node_id, plan.key)
         for service in services:
@@ -133,6 +135,8 @@ def _left_stopped(release: AppRelease, observed: Observed) -> frozenset[str]:
     if not any(each.name in running and each.spec.job is None for each in services):
         return frozenset()
     names = {target_of(each.spec): each.name for each in release.services}
-    needs = {each.name: {names[one.name] for one in each.spec.depends_on if one.name in names} for each in release.services}
+    needs = {}
+    for service in release.services:
+        needs[service.name] = {names[each.name] for each in service.spec.depends_on if each.name in names}
     needed = reachable(running, needs)
     return frozenset(each.name for each in services if each.name not in needed)

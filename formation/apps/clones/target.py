@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from formation.apps.backups.releases import networks_of, volume_holders
 from formation.apps.planning.changes import needs_restart
 from formation.apps.planning.observed import target_of
 from formation.apps.planning.steps import SendData, Target
@@ -40,33 +41,38 @@ def clone_target(name: str, target: Target, *, homes: Mapping[str, str] | None =
     """
     names = _Names(name, target.services)
     services = tuple(_cloned(each, names, (homes or {}).get(each.name, ""), is_sealed=is_sealed) for each in target.services)
-    volumes = {
-        volume.name: volume.size_gib
-        for service in services
-        for volume in service.spec.volumes
-        if volume.name in service.spec.named_volumes
-    }
+    volumes: dict[str, int] = {}
+    for service in services:
+        volumes |= {each.name: each.size_gib for each in service.spec.volumes if each.name in service.spec.named_volumes}
+    notes: list[str] = []
+    for service in target.services:
+        notes += _differences(service)
     return Target(
         services=services,
         volumes=volumes,
         adopted=frozenset(volumes),
-        networks=tuple(sorted({network for service in services for network in service.spec.networks})),
+        networks=networks_of(services),
         succeeded=target.succeeded,
         stopped=target.stopped,
         sends=tuple(map(names.send, target.sends)),
-        notes=tuple(note for service in target.services for note in _differences(service)),
+        notes=tuple(notes),
     )
 
 
 def unchanged_jobs(services: Sequence[ServiceRelease], release: AppRelease, succeeded: Collection[str]) -> tuple[str, ...]:
     """Return those of a release's succeeded jobs that need not run again on its data."""
     before = {each.name: each.spec for each in release.services if each.name in succeeded}
-    return tuple(each.name for each in services if each.name in before and not needs_restart(before[each.name], each.spec))
+    jobs = [each for each in services if each.name in before]
+    return tuple(each.name for each in jobs if not needs_restart(before[each.name], each.spec))
 
 
 def routed_ports(service: ServiceRelease) -> list[int]:
     """Return the guest ports to which the ingress passes plain connections."""
-    return [port for each in service.routes if not each.has_proxy_protocol for port in (each.port, each.tls_port) if port]
+    ports: list[int] = []
+    for route in service.routes:
+        if not route.has_proxy_protocol:
+            ports += [port for port in (route.port, route.tls_port) if port]
+    return ports
 
 
 def _cloned(service: ServiceRelease, names: _Names, node_id: str, *, is_sealed: bool) -> ServiceRelease:
@@ -106,10 +112,11 @@ def _aliases(service: ServiceRelease) -> dict[str, tuple[str, ...]]:
     if is_auxiliary(spec):
         return service.aliases
     former = (target_of(spec), *(each.name for each in replicas_of(spec)))
-    return {
-        network: tuple(dict.fromkeys((*service.aliases.get(network, ()), *former)))[:ALIAS_COUNT_MAX]
-        for network in spec.networks
-    }
+    aliases = {}
+    for network in spec.networks:
+        unique = dict.fromkeys((*service.aliases.get(network, ()), *former))
+        aliases[network] = tuple(unique)[:ALIAS_COUNT_MAX]
+    return aliases
 
 
 def _differences(service: ServiceRelease) -> Iterator[str]:
@@ -133,9 +140,13 @@ class _Names:
 
     def __init__(self, clone: str, services: Sequence[ServiceRelease]) -> None:
         specs = [each.spec for each in services]
-        self.clone, self.original = clone, next((spec.app.app for spec in specs if spec.app), "")
-        self._volumes = {name: clone_volume_name(clone, name) for spec in specs for name in spec.named_volumes}
-        copied = {each.path for spec in specs if spec.guest for each in spec.guest.copied}
+        self.clone = clone
+        self.original = next((spec.app.app for spec in specs if spec.app), "")
+        self._volumes = {name: clone_volume_name(clone, name) for name in volume_holders(services)}
+        copied: set[str] = set()
+        for spec in specs:
+            if spec.guest:
+                copied.update(each.path for each in spec.guest.copied)
         # A file server's image has its copied files under the path of their export, which therefore stays.
         self._exports = {old: new for old, new in self._volumes.items() if f"{EXPORTS_DIRECTORY}/{old}" not in copied}
         self._paths = {hidden_path(old): hidden_path(new) for old, new in self._volumes.items()}
@@ -195,4 +206,7 @@ class _Names:
         return self._volumes.get(name, name)
 
     def _path(self, path: str) -> str:
-        return next((new + path.removeprefix(old) for old, new in self._paths.items() if is_at_or_below(path, old)), path)
+        for old, new in self._paths.items():
+            if is_at_or_below(path, old):
+                return new + path.removeprefix(old)
+        return path

@@ -115,10 +115,12 @@ class _Trial:
         observed = self.original.observe()
         if data is None:
             nodes = (*self.nodes, *standbys(self.original, observed), BESIDE_ORIGINAL)
-            sizes_bytes, fixed = stored_bytes(volumes_with_data(self.original, target.services)), {}
+            sizes_bytes = stored_bytes(volumes_with_data(self.original, target.services))
+            fixed = {}
         else:
             nodes = (*self.nodes, BESIDE_ORIGINAL)
-            sizes_bytes, fixed = {}, {each.name: each.node_id for each in data.volumes}
+            sizes_bytes = {}
+            fixed = {each.name: each.node_id for each in data.volumes}
         choose = partial(choose_homes, self.clone, observed, target, nodes, sizes_bytes=sizes_bytes, fixed=fixed)
         with suppress(NoRoomError):
             return choose()

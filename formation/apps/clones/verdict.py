@@ -65,7 +65,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 def judge(session: AppSession, *, beat: Callable[[], None] = lambda: None) -> Verdict:
     """Watch a clone that has started. Raises `ServiceError` if a service does not stay up."""
     await_steady(session, beat)
-    deadline_s, statuses = time.monotonic() + ANSWER_WAIT_S, http_statuses(session)
+    deadline_s = time.monotonic() + ANSWER_WAIT_S
+    statuses = http_statuses(session)
     while time.monotonic() < deadline_s and any(each is None or each >= _SERVER_ERROR for each in statuses.values()):
         beat()
         time.sleep(POLL_S)
@@ -79,21 +80,30 @@ def judge(session: AppSession, *, beat: Callable[[], None] = lambda: None) -> Ve
 
 def judge_error(session: AppSession, error: FormationError) -> Verdict:
     """Decide what an error during a clone's start says about it."""
-    observed, (cause, _, details) = session.observe(), error.message.partition("\n")
-    vms, node = [vm for vm in observed.members() if vm.spec.desired is Desired.RUNNING], _node_names(observed)
+    observed = session.observe()
+    cause, _, details = error.message.partition("\n")
+    vms = [vm for vm in observed.members() if vm.spec.desired is Desired.RUNNING]
+    node = _node_names(observed)
     if fault := machine_fault(observed):
         return Verdict(result=Result.NOT_RUN, cause=fault[:_CAUSE_LENGTH_MAX], hint="formation status", node=node)
-    has_broken_vm = any(not ((vm.is_up and not vm.spec.job) or vm.has_completed or vm.is_idle) for vm in vms)
+    has_broken_vm = not all(map(_works, vms))
     # An error that has come from another node or turn has lost its class.
     has_failed = has_broken_vm and error.code == ServiceError.code
     result = Result.FAILED if has_failed else Result.NOT_RUN
     return Verdict(result=result, cause=cause[:_CAUSE_LENGTH_MAX], hint=error.hint, node=node, details=details)
 
 
+def _works(vm: ObservedVm) -> bool:
+    is_running_service = vm.is_up and not vm.spec.job
+    return is_running_service or vm.has_completed or vm.is_idle
+
+
 def machine_fault(observed: Observed) -> str:
     """Return how a node keeps one of an app's VMs from running; empty if none does."""
-    stuck = (vm for vm in observed.members() if vm.spec.desired is Desired.RUNNING and _lacks_machine(vm))
-    return next((f"{vm.spec.name} could not run: {vm.reason or vm.phase}" for vm in stuck), "")
+    for vm in observed.members():
+        if vm.spec.desired is Desired.RUNNING and _lacks_machine(vm):
+            return f"{vm.spec.name} could not run: {vm.reason or vm.phase}"
+    return ""
 
 
 def http_statuses(session: AppSession) -> dict[str, int | None]:
@@ -112,8 +122,11 @@ def _status(session: AppSession, vm: ObservedVm, port: int) -> int | None:
 def _entrances(observed: Observed) -> Iterator[tuple[str, ObservedVm, int]]:
     for service in present_release(observed).services:
         vms = [vm for vm in observed.members(service.name) if _is_lasting(vm)]
-        published = (each.guest_port for each in service.spec.host_ports if each.transport == "tcp")
-        yield from ((service.name, vm, port) for port in sorted({*published, *routed_ports(service)}) for vm in vms[:1])
+        if not vms:
+            continue
+        published = {each.guest_port for each in service.spec.host_ports if each.transport == "tcp"}
+        for port in sorted(published.union(routed_ports(service))):
+            yield service.name, vms[0], port
 
 
 def _is_lasting(vm: ObservedVm) -> bool:
@@ -143,7 +156,8 @@ def _lacks_machine(vm: ObservedVm) -> bool:
     if reports_kill_for_memory(vm.reason) or reports_displacement(vm.reason):
         return True
     # The first part is the cause of a restart.
-    cause, status = parse_reason(vm.reason.partition(";")[0]), vm.record.status
+    cause = parse_reason(vm.reason.partition(";")[0])
+    status = vm.record.status
     has_run = status.boot_ms or status.exit_status is not None or cause is not Reason.OTHER
     return not has_run and (vm.phase in (*_BEFORE_BOOT, VmPhase.FAILED) or vm.retries_first_boot)
 

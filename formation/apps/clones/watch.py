@@ -13,7 +13,7 @@ from formation.api.vms import LIST_VMS
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.session import AppSession
 from formation.apps.engine.waiting import Waiter
-from formation.apps.planning.observed import Observed
+from formation.apps.planning.observed import Observed, ObservedVm
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.spec import Desired
 
@@ -32,12 +32,15 @@ def watch_unchecked(session: AppSession, report: Reporter, beat: Callable[[], No
     started_s = busy_s = time.monotonic()
     while True:
         members = Observed(name=session.name, vms=session.vms()).members()
-        services = (vm for vm in members if not (vm.spec.is_app_vm or vm.spec.job or vm.is_standby or vm.has_completed))
-        if not (vms := [vm for vm in services if vm.spec.health is None and vm.spec.desired is Desired.RUNNING]):
+        vms = [vm for vm in members if _is_unchecked_service(vm)]
+        if not vms:
             return
-        now_s, broken = time.monotonic(), [vm for vm in vms if not vm.is_up]
+        now_s = time.monotonic()
+        broken = [vm for vm in vms if not vm.is_up]
         is_busy = not _busy_ids(session).isdisjoint(vm.record.vm_id for vm in vms if vm.is_up)
-        busy_s, is_over = now_s if is_busy else busy_s, now_s - started_s >= WATCH_S_MAX
+        if is_busy:
+            busy_s = now_s
+        is_over = now_s - started_s >= WATCH_S_MAX
         for vm in broken:
             is_looping = parse_reason(vm.reason) is Reason.CRASH_LOOP and now_s - busy_s > LOOP_S_MAX
             if vm.has_ended or is_looping or is_over:
@@ -49,6 +52,17 @@ def watch_unchecked(session: AppSession, report: Reporter, beat: Callable[[], No
         time.sleep(POLL_S)
 
 
+def _is_unchecked_service(vm: ObservedVm) -> bool:
+    """Whether a VM is meant to stay up, and has no health check."""
+    if vm.spec.is_app_vm or vm.spec.job or vm.is_standby or vm.has_completed:
+        return False
+    return vm.spec.health is None and vm.spec.desired is Desired.RUNNING
+
+
 def _busy_ids(session: AppSession) -> set[str]:
-    rows = session.api.fetch(LIST_VMS)
-    return {row["vm_id"] for row in rows if (use := row.get("use")) and use.get("cpu_percent", 0) >= BUSY_CPU_PERCENT}
+    busy = set()
+    for row in session.api.fetch(LIST_VMS):
+        use = row.get("use")
+        if use and use.get("cpu_percent", 0) >= BUSY_CPU_PERCENT:
+            busy.add(row["vm_id"])
+    return busy

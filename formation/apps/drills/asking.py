@@ -22,13 +22,12 @@ POLL_S = 2.0
 
 def ask_for_drills(session: AppSession, report: Reporter, target: str, names: Sequence[str]) -> tuple[ShownDrill, ...]:
     """Have a target's node try the backups of some apps, or else of all, and return the results."""
-    node_id, deployed = (
-        _node_of(session, target),
-        [app.name for app in list_apps(session.api, session.owner) if gets_drills(app)],
-    )
+    node_id = _node_of(session, target)
+    deployed = [app.name for app in list_apps(session.api, session.owner) if gets_drills(app)]
     if unknown := set(names).difference(deployed):
         raise NotFoundError(f"no app named {min(unknown)[:64]!r} is deployed", hint="formation app list")
-    if not (asked := tuple(sorted(set(names or deployed)))):
+    asked = tuple(sorted(set(names or deployed)))
+    if not asked:
         raise NotFoundError("no app is deployed", hint="to try the backup of one that is down: formation app clone --from")
     started = DrillSchedule(session, node_id, target).ask(asked)
     replaced = CancelledError(f"another command has changed the drills of {target}", hint="run the command again")
@@ -50,7 +49,8 @@ def ask_for_drills(session: AppSession, report: Reporter, target: str, names: Se
 
 def _node_of(session: AppSession, target: str) -> str:
     targets = Targets(session.api, lambda: session.signer)
-    if not (same := [row for row in targets.list() if row["name"] == target]):
+    same = [row for row in targets.list() if row["name"] == target]
+    if not same:
         raise NotFoundError(f"there is no backup target {target[:64]!r}", hint="formation backup target list")
     row = max(same, key=lambda each: (each["node_id"] == targets.node_id, each["is_node_up"]))
     if not row["is_node_up"]:

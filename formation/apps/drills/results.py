@@ -24,9 +24,13 @@ def read_drills(workflow: Workflow) -> tuple[DrillRequest, DrillLog]:
 
 def shown_drills(workflow: Workflow, apps: Iterable[AppRecord], now_ms: int) -> list[ShownDrill]:
     """Describe each app that has had a drill at a workflow's target, or is to get one."""
-    (request, log), rows = read_drills(workflow), list[ShownDrill]()
-    for app in (each for each in apps if each.owner == workflow.owner and gets_drills(each)):
-        if (drills := log.of(app)) is None and not request.every_s:
+    request, log = read_drills(workflow)
+    rows = []
+    for app in apps:
+        if app.owner != workflow.owner or not gets_drills(app):
+            continue
+        drills = log.of(app)
+        if drills is None and not request.every_s:
             continue
         last, ran, passed = (drills.last, drills.ran, drills.passed) if drills else (None, None, None)
         next_ms = due_ms(request, app, drills) if request.every_s and workflow.is_active else 0

@@ -46,9 +46,8 @@ def try_backup(turn: Turn, target: str, app: str, *, passed: Drill | None) -> Dr
     if isinstance(fetched, NotFetched):
         turn.report("failed", app, fetched.details)
         return fetched.drill
-    verdict = _start(
-        turn, app, fetched, CloneData(taken_ms=fetched.taken_ms, volumes=fetched.volumes, succeeded=fetched.succeeded)
-    )
+    data = CloneData(taken_ms=fetched.taken_ms, volumes=fetched.volumes, succeeded=fetched.succeeded)
+    verdict = _start(turn, app, fetched, data)
     if unverified := _check_data(turn, target, app, fetched, verdict):
         return unverified
     outcome: DrillOutcome = "passed" if verdict.result is Result.HEALTHY else "not run"
@@ -66,10 +65,16 @@ def try_backup(turn: Turn, target: str, app: str, *, passed: Drill | None) -> Dr
         release=fetched.release.number,
         cause=cause[:CAUSE_LENGTH_MAX],
         hint=hint[:CAUSE_LENGTH_MAX],
-        lacks_folders=any(
-            share.name not in fetched.tested_shares for each in fetched.release.services for share in each.spec.shares
-        ),
+        lacks_folders=_lacks_folders(fetched),
     )
+
+
+def _lacks_folders(fetched: Fetched) -> bool:
+    """Whether a service has a share that the drill has not tested."""
+    for service in fetched.release.services:
+        if any(share.name not in fetched.tested_shares for share in service.spec.shares):
+            return True
+    return False
 
 
 def _check_room(turn: Turn, app: str) -> None:
@@ -85,7 +90,9 @@ def _check_room(turn: Turn, app: str) -> None:
 
 
 def _fetch(turn: Turn, target: str, app: str) -> Fetched | NotFetched:
-    body, started_s, data = msgspec.json.encode(FetchForDrill(target=target, app=app)), time.monotonic(), b""
+    body = msgspec.json.encode(FetchForDrill(target=target, app=app))
+    started_s = time.monotonic()
+    data = b""
     for line in start_job(turn.session.api, FETCH_FOR_DRILL, body=[body], permit=b""):
         data += b64decode(line.get("piece", ""))
         turn.report("waiting", "", f"the backup of {app} ({format_size(line.get('done_bytes', 0))} read)", since_s=started_s)
@@ -96,8 +103,12 @@ def _fetch(turn: Turn, target: str, app: str) -> Fetched | NotFetched:
 
 
 def _start(turn: Turn, app: str, fetched: Fetched, data: CloneData | None) -> Verdict:
-    """Each service with ports must answer on one of them. Nothing is journaled, because no later turn resumes a drill."""
-    clone, target = turn.session_for(drill_name(app)), Target(services=fetched.release.services)
+    """Start the backup's release as a clone, and judge it. Each service with ports must answer on one of them.
+
+    Nothing is journaled, because no later turn resumes a drill.
+    """
+    clone = turn.session_for(drill_name(app))
+    target = Target(services=fetched.release.services)
     # A service that waits for a block would seem not to answer, or to be at rest.
     arrival = partial(await_data, clone, turn.report, fetched.transfer_id, turn.beat)
     verdict = try_clone(turn, clone.name, target, journal=Journal(), data=data, before_judging=arrival)
@@ -142,7 +153,8 @@ def _blame(turn: Turn, app: str, fetched: Fetched, passed: Drill | None) -> tupl
     present = empty = Result.FAILED
     if fetched.volumes:
         turn.report("note", app, "trying its present data, to tell a bad backup from an app that needs the network")
-        if (present := _start(turn, app, fetched, None).result) is Result.HEALTHY:
+        present = _start(turn, app, fetched, None).result
+        if present is Result.HEALTHY:
             return "failed", "the app works with its present data, but not with the backup's"
         turn.report("note", app, "trying empty volumes")
         empty = _start(turn, app, fetched, CloneData(taken_ms=now_ms(), volumes=())).result

@@ -65,7 +65,10 @@ class _Drills:
         self._remove_clones()
 
     def _note_interruption(self) -> None:
-        """A clone that was cut short proves nothing, and a node that has just restarted needs its memory for the live apps."""
+        """Record an interrupted drill as not run, unless the owner has asked for it and it has tries left.
+
+        A clone that was cut short proves nothing, and a node that has just restarted needs its memory for the live apps.
+        """
         app = next((each for each in self._apps() if each.name == self._log.started), None)
         if app is None or (app.name in self._asked() and self._workflow.try_count <= ASKED_TRY_COUNT_MAX):
             return
@@ -73,10 +76,12 @@ class _Drills:
         self._save(self._log.with_result(app, drill, self._workflow.workflow_id))
 
     def _remove_clones(self) -> None:
-        """This includes the clone of another target's node that was lost in a drill."""
-        turn, apps = self._turn, list_apps(self._session.api, self._session.owner)
+        """Remove the clones of all drills, including that of another target's node that was lost in a drill."""
+        turn = self._turn
+        apps = list_apps(self._session.api, self._session.owner)
         names = {app.name for app in apps if is_clone(app) and app.name == drill_name(original_of(app.name))}
-        if (own := turn.journal.load("clone", str)) and any(app.name == original_of(own) for app in apps):
+        own = turn.journal.load("clone", str)
+        if own and any(app.name == original_of(own) for app in apps):
             names.add(own)
         for name in sorted(names):
             remove_clone(turn.session_for(name), Reporter(None))
@@ -86,16 +91,26 @@ class _Drills:
         return self._request.every_s > 0 and self._due_ms(app) <= now_ms() and app.name not in self._busy_apps()
 
     def _next_ms(self) -> int:
-        every_s, busy, at_ms = self._request.every_s, self._busy_apps(), now_ms()
-        apps, busy_ms = self._apps() if every_s else [], min(BUSY_PAUSE_MS, 1000 * every_s)
-        times_ms = [max(self._due_ms(app), at_ms + (busy_ms if app.name in busy else COLLISION_PAUSE_MS)) for app in apps]
-        return min([at_ms + 1000 * min(REVIEW_S, every_s or REVIEW_S), *times_ms])
+        """Return when the next drill is due, or the next review if that is earlier."""
+        every_s = self._request.every_s
+        busy = self._busy_apps()
+        at_ms = now_ms()
+        if not every_s:
+            return at_ms + 1000 * REVIEW_S
+        times_ms = [at_ms + 1000 * min(REVIEW_S, every_s)]
+        for app in self._apps():
+            pause_ms = min(BUSY_PAUSE_MS, 1000 * every_s) if app.name in busy else COLLISION_PAUSE_MS
+            times_ms.append(max(self._due_ms(app), at_ms + pause_ms))
+        return min(times_ms)
 
     def _due_ms(self, app: AppRecord) -> int:
         return due_ms(self._request, app, self._log.of(app))
 
     def _asked(self) -> list[str]:
-        """The request stays after its drills, and must not apply to a later app of the same name."""
+        """Return the apps whose requested drills are still to be made.
+
+        The request stays after its drills, and must not apply to a later app of the same name.
+        """
         if self._turn.journal.load("answered", str) == self._workflow.workflow_id:
             return []
         return self._log.unanswered(self._request, self._workflow.workflow_id)
@@ -108,7 +123,7 @@ class _Drills:
         return {each.app for each in active if each.key or each.is_changing or each.purpose is Purpose.CHANGE}
 
     def _collision_pause_ms(self) -> int:
-        """All targets use the same name for an app's clone, so only one may work at a time."""
+        """Return how long to wait for the drill of another node, or 0. All targets use the same name for an app's clone."""
         drills = [each for each in list_workflows(self._session.api, self._session.owner) if each.kind == KIND]
         others = {row["node_id"] for row in self._session.nodes() if row["live"]} - {self._workflow.runner}
         if not any(each.key and each.runner in others for each in drills):
