@@ -25,10 +25,11 @@ def get_access(api: Client, owner: str, app: str, *, node_ids: Iterable[str] = (
 def app_access(api: Client, owner: str, app: str) -> list[NodeAccess]:
     """Return an app's access on the nodes that it runs on, or else on the connected one."""
     try:
-        nodes = shown["nodes"] if (shown := get_access(api, owner, app)) else []
+        shown = get_access(api, owner, app)
     except DeniedError:
         # The API token may read an app, but not where it connects to.
         return []
+    nodes = shown["nodes"] if shown else []
     return [each for each in nodes if each["has_app"]] or nodes
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 
 from formation.api.apps import NodeAccess, ShownAccess
 from formation.apps.access.permissions import change_access, connected_node, get_access, how_to_allow
@@ -64,23 +65,19 @@ class AccessPlan:
 
 def needs_of_files(requests: Iterable[AccessRequest]) -> list[Need]:
     """Return what an app's files ask for."""
-    return [
-        Need(
-            permission=each.permission,
-            reason=f"{each.service}, for {each.origin} ({each.location.path.name}:{each.location.line})",
-            is_required=each.is_required,
-        )
-        for each in requests
-    ]
+    needs = []
+    for request in requests:
+        reason = f"{request.service}, for {request.origin} ({request.location.path.name}:{request.location.line})"
+        needs.append(Need(permission=request.permission, reason=reason, is_required=request.is_required))
+    return needs
 
 
 def needs_of_release(services: Iterable[ServiceRelease]) -> list[Need]:
     """Return what a release requires. It does not record its optional requests."""
-    return [
-        Need(permission=permission, reason=service.name, is_required=True)
-        for service in services
-        for permission in required_access(service.spec)
-    ]
+    needs: list[Need] = []
+    for service in services:
+        needs += [Need(permission=each, reason=service.name, is_required=True) for each in required_access(service.spec)]
+    return needs
 
 
 def plan_access(
@@ -96,7 +93,7 @@ def plan_access(
     """Compare an app's needs with what the nodes in `placement` allow, or else the connected one. Nothing is changed."""
     if not (needs or is_other_project):
         return AccessPlan()
-    names = {name for each in placement.values() for name in each}
+    names = set(chain.from_iterable(placement.values()))
     node_ids = [node_id for node_id, labels in observed.node_labels.items() if labels["node"] in names]
     shown = get_access(session.api, session.owner, session.name, node_ids=node_ids)
     planner = _Planner(session, shown, node_ids, is_other_project=is_other_project)
@@ -124,7 +121,8 @@ class _Planner:
     def __init__(
         self, session: AppSession, shown: ShownAccess | None, node_ids: Collection[str], *, is_other_project: bool
     ) -> None:
-        self._session, self._plan = session, AccessPlan()
+        self._session = session
+        self._plan = AccessPlan()
         self._lacking: list[str] = []
         self._hosts: list[NodeAccess] = []
         self.inherited: list[Need] = []
@@ -132,7 +130,8 @@ class _Planner:
             self._why_unknown = f"the connected node runs a version before {Capability.APP_ACCESS.since}"
             return
         self._why_unknown = "; ".join(f"{name} cannot tell, because {why}" for name, why in shown["unknown"].items())
-        self._here, self._is_local = connected_node(shown), shown["is_local"]
+        self._here = connected_node(shown)
+        self._is_local = shown["is_local"]
         possible = [each for each in shown["nodes"] if each["node_id"] in (node_ids or [shown["node_id"]])]
         self._hosts = [each for each in possible if each["has_app"]] or possible
         allowed = self._here["allowed"]
@@ -142,7 +141,7 @@ class _Planner:
             self.inherited = [Need(permission=each, reason=reason, is_required=False) for each in allowed]
 
     def decide(self, need: Need, *, may_grant: bool) -> None:
-        """A new VM prefers a node that allows it something, so one of its possible nodes is enough."""
+        """Choose the action for a need. One possible node is enough, because a new VM prefers a node that allows it."""
         plan, permission = self._plan, need.permission
         subject = f"{self._session.name} cannot {describe_permission(permission)}"
         able = [each for each in self._hosts if permission not in each["obstacles"]]

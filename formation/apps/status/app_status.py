@@ -14,6 +14,7 @@ from formation.api.node import LIST_NODES
 from formation.api.records import CopySummaryJson, VmUseJson
 from formation.api.vms import LIST_VMS, FullDisk, ShownVm
 from formation.api.volumes import LIST_VOLUMES, ShownVolume
+from formation.apps.backups.releases import services_of
 from formation.apps.clones.record import CloneStatus, clone_status
 from formation.apps.engine.heartbeat import resume_command
 from formation.apps.engine.origins import origins_of_app
@@ -163,16 +164,13 @@ def app_vms(api: Client, owner: str, name: str) -> list[ShownVm]:
 
 def app_summaries(api: Client, owner: str) -> list[AppSummary]:
     """Describe each of an account's apps as `app_status` does, without URLs and volumes."""
-    records, vms = list_apps(api, owner), api.fetch(LIST_VMS)
-    return [
-        summarise(
-            record,
-            _members(vms, record.owner, record.name),
-            resume=resume_command(api, record),
-            clone=clone_status(api, record),
-        )
-        for record in sorted(records, key=lambda a: a.name)
-    ]
+    records = list_apps(api, owner)
+    vms = api.fetch(LIST_VMS)
+    summaries = []
+    for record in sorted(records, key=lambda each: each.name):
+        members = _members(vms, record.owner, record.name)
+        summaries.append(summarise(record, members, resume=resume_command(api, record), clone=clone_status(api, record)))
+    return summaries
 
 
 def app_status(api: Client, owner: str, name: str) -> AppStatus:
@@ -184,17 +182,16 @@ def app_status(api: Client, owner: str, name: str) -> AppStatus:
 
     record = find_app(api, owner, name)
     resume = resume_command(api, record)
-    names = {*record.volumes, *(record.releases[-1].external_volumes if record.releases else ())}
-    volumes = [v for v in api.fetch(LIST_VOLUMES) if v["owner"] == owner and v["is_named"] and v["name"] in names]
+    volumes = _volumes(api, owner, record)
     vms = app_vms(api, owner, name)
     urls = [dataclasses.asdict(each) for each in app_urls(api, owner, vms)]
-    specs = [service.spec for release in record.releases for service in release.services]
+    specs = [service.spec for service in services_of(record.releases)]
     updates = get_workflow(api, owner, update_name(name))
     last_update = None if updates is None else last_result(updates)
     return {
         **summarise(record, vms, resume=resume, clone=clone_status(api, record)),
         "urls": urls,
-        "volumes": sorted(volumes, key=lambda v: v["name"]),
+        "volumes": volumes,
         "folders": app_folders(api, owner, [record]),
         "data": _data_places(api, record),
         "replaced": [] if is_clone(record) else replaced_files(api, owner, specs),
@@ -203,14 +200,20 @@ def app_status(api: Client, owner: str, name: str) -> AppStatus:
     }
 
 
+def _volumes(api: Client, owner: str, record: AppRecord) -> list[ShownVolume]:
+    """Return an app's own volumes and the external ones of its newest release, by name."""
+    names = set(record.volumes)
+    if record.releases:
+        names.update(record.releases[-1].external_volumes)
+    named = [row for row in api.fetch(LIST_VOLUMES) if row["owner"] == owner and row["is_named"]]
+    return sorted((row for row in named if row["name"] in names), key=lambda row: row["name"])
+
+
 def summarise(record: AppRecord, vms: Sequence[ShownVm], *, resume: str = "", clone: CloneStatus | None = None) -> AppSummary:
     """Describe an app from its record and its VMs. `resume` is the result of `resume_command`."""
-    history, current = app_history(record, resume=resume), _current_release(record)
-    released = () if current is None or current.outcome is Outcome.REMOVED else current.services
-    wanted = [service.name for service in released if not service.spec.is_app_vm]
-    wanted += (current.pending_services or ()) if current and released else ()
-    names = dict.fromkeys((*wanted, *(service_of(vm) for vm in vms if not is_app_vm(vm))))
-    services = [_service(name, [vm for vm in vms if service_of(vm) == name]) for name in names]
+    history = app_history(record, resume=resume)
+    current = _current_release(record)
+    services = [_service(name, vms) for name in _service_names(current, vms)]
     ready_count = sum(service["state"] in _READY for service in services)
     if resume:
         state = INTERRUPTED
@@ -243,14 +246,28 @@ def summarise(record: AppRecord, vms: Sequence[ShownVm], *, resume: str = "", cl
     }
 
 
+def _service_names(current: AppRelease | None, vms: Sequence[ShownVm]) -> list[str]:
+    """Return the services of the current release, then those that it has yet to deploy, then any other that has a VM."""
+    names: list[str] = []
+    if current is not None and current.outcome is not Outcome.REMOVED and current.services:
+        names += [service.name for service in current.services if not service.spec.is_app_vm]
+        names += current.pending_services or ()
+    names += [service_of(vm) for vm in vms if not is_app_vm(vm)]
+    return list(dict.fromkeys(names))
+
+
 def members_of(app: AppSummary) -> list[MemberStatus]:
     """Return the app VM, if there is one, and the VMs and containers of all services."""
-    return [*filter(None, [app["app_vm"]]), *(vm for service in app["services"] for vm in service["vms"])]
+    members = [app["app_vm"]] if app["app_vm"] else []
+    for service in app["services"]:
+        members += service["vms"]
+    return members
 
 
 def app_history(record: AppRecord, *, resume: str = "") -> list[ReleaseStatus]:
     """Describe the kept releases, oldest first. `changes` compares each with the last one before it that was applied."""
-    current, history = _current_release(record), list[ReleaseStatus]()
+    current = _current_release(record)
+    history: list[ReleaseStatus] = []
     before: Mapping[str, ServiceRelease] | None = {} if record.releases and record.releases[0].number == 1 else None
     names = OwnNames(partial(origins_of_app, record))
     for release in record.releases:
@@ -282,26 +299,32 @@ def _current_release(record: AppRecord) -> AppRelease | None:
 def _works_as_released(release: AppRelease, vms: Sequence[ShownVm]) -> bool:
     """Whether every service has the release's image and configuration, and none keeps ending."""
     versions = {(service_of(vm), running_digest(vm["spec"]), vm["spec"].get("secrets", "")) for vm in vms}
-    released = {(each.name, image, each.spec.secrets) for each in release.services for image in images_of(each.spec).values()}
+    released: set[tuple[str, str, str]] = set()
+    for service in release.services:
+        released |= {(service.name, image, service.spec.secrets) for image in images_of(service.spec).values()}
     return versions <= released and not any(is_failing(vm["phase"], vm["reason"]) for vm in vms)
 
 
 def _changes(before: Mapping[str, ServiceRelease], after: Mapping[str, ServiceRelease]) -> list[str]:
-    """An app VM follows its services, so it is listed only if nothing else has changed."""
-    own = ({name: each for name, each in services.items() if not each.spec.is_app_vm} for services in (before, after))
-    return _differences(*own) or _differences(before, after)
+    """List what differs between two releases. An app VM follows its services, so it is listed only if nothing else is."""
+    return _differences(_without_app_vm(before), _without_app_vm(after)) or _differences(before, after)
+
+
+def _without_app_vm(services: Mapping[str, ServiceRelease]) -> dict[str, ServiceRelease]:
+    return {name: service for name, service in services.items() if not service.spec.is_app_vm}
 
 
 def _differences(before: Mapping[str, ServiceRelease], after: Mapping[str, ServiceRelease]) -> list[str]:
     changes = []
     for name, service in after.items():
         if (old := before.get(name)) is None:
-            changes += [] if service.spec.is_app_vm else [f"+{name}"]
+            if not service.spec.is_app_vm:
+                changes.append(f"+{name}")
         elif images_of(old.spec) != images_of(service.spec):
             changes.append(f"{name} (image)")
         elif msgspec.structs.replace(old, source=service.source) != service:
             changes.append(f"{name} (settings)")
-    return changes + [f"-{name}" for name in before if name not in after and not before[name].spec.is_app_vm]
+    return changes + [f"-{name}" for name in _without_app_vm(before) if name not in after]
 
 
 def _members(vms: Sequence[ShownVm], owner: str, name: str) -> list[ShownVm]:
@@ -310,24 +333,42 @@ def _members(vms: Sequence[ShownVm], owner: str, name: str) -> list[ShownVm]:
 
 
 def _service(name: str, vms: Sequence[ShownVm]) -> ServiceStatus:
-    """A service is in the state of its first VM that is not ready. Stand-ins and standby replicas do not count."""
-    rows = [_vm(vm) for vm in vms]
+    """Describe a service, given all VMs of its app."""
+    rows = [_vm(vm) for vm in vms if service_of(vm) == name]
+    return {"name": name, "state": _service_state(rows), "vms": rows}
+
+
+def _service_state(rows: Sequence[MemberStatus]) -> str:
+    """Return the state of a service's first VM that is not ready. Stand-ins and standby replicas do not count."""
     states = [row["state"] for row in rows if not row["is_stand_in"] and row["phase"] != "standby"]
+    if not states:
+        return "stopped" if rows else "missing"
+    for state in states:
+        if state not in _READY:
+            return state
     # A service is sleeping only if all of its VMs are.
-    states.sort(key=lambda state: state == SLEEPING)
-    state = next((state for state in states if state not in _READY), states[0] if states else "stopped" if vms else "missing")
-    return {"name": name, "state": state, "vms": rows}
+    return next((state for state in states if state != SLEEPING), SLEEPING)
 
 
 def _vm(vm: ShownVm) -> MemberStatus:
-    spec, phase, exit_status = vm["spec"], vm["phase"], vm["status"].get("exit_status")
-    state, health = shown_state(vm), ""
+    spec, phase = vm["spec"], vm["phase"]
+    exit_status = vm["status"].get("exit_status")
+    state = shown_state(vm)
+    health = ""
     has_service = spec.get("maintenance_generation", -1) != spec.get("generation")
     if has_service and spec.get("health") and phase in (*STARTING_PHASES, "running"):
         health = health_of(vm)
         state = "unhealthy" if health == "unhealthy" else state
     elif has_service and phase == "stopped" and spec.get("desired") == "running":
-        state = "scheduled" if (spec.get("job") or {}).get("schedule") else "completed" if exit_status == 0 else phase
+        if (spec.get("job") or {}).get("schedule"):
+            state = "scheduled"
+        elif exit_status == 0:
+            state = "completed"
+        else:
+            state = phase
+    warnings = list(vm.get("warnings") or ())
+    if no_standby := vm.get("no_standby"):
+        warnings.append(no_standby)
     return {
         "name": spec["name"],
         "vm_id": vm["vm_id"],
@@ -343,5 +384,5 @@ def _vm(vm: ShownVm) -> MemberStatus:
         "runs_in": app_vm_name(vm),
         "copies": vm.get("copies"),
         "use": vm.get("use"),
-        "warnings": [*(vm.get("warnings") or ()), *filter(None, [vm.get("no_standby")])],
+        "warnings": warnings,
     }

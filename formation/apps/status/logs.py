@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 
 from formation.api.vms import ShownVm
+from formation.apps.backups.releases import services_of
 from formation.apps.status.app_status import app_vms, find_app
 from formation.client.connections import CURRENT_TRACKER, ConnectionTracker
 from formation.client.intents import network_id_of, sign_permit
@@ -87,26 +88,32 @@ def app_logs(
         lines = TAIL_COUNT_MAX if since else TAIL_COUNT_DEFAULT
     if not 0 <= lines <= TAIL_COUNT_MAX:
         raise UsageError(f"cannot show {lines} lines of a log", hint=f"give 0 to {TAIL_COUNT_MAX}")
-    record, vms = find_app(api, signer.account_id, app), app_vms(api, signer.account_id, app)
-    known = {service.name for release in record.releases for service in release.services} | set(map(service_of, vms))
+    record = find_app(api, signer.account_id, app)
+    vms = app_vms(api, signer.account_id, app)
+    known = {service.name for service in services_of(record.releases)} | set(map(service_of, vms))
     if unknown := [service for service in services if service not in known]:
         raise NotFoundError(f"app {app} has no service {unknown[0][:80]!r}", hint=f"its services: {', '.join(sorted(known))}")
     network_id = network_id_of(api)
 
     def selected(found: Iterable[ShownVm]) -> list[ShownVm]:
-        return [vm for vm in found if (service_of(vm) in services if services else not is_app_vm(vm))]
+        if services:
+            return [vm for vm in found if service_of(vm) in services]
+        return [vm for vm in found if not is_app_vm(vm)]
 
     def request(vm_id: str, query: Mapping[str, str]) -> Iterator[bytes]:
         permit = sign_permit(signer, network_id, "vm.attach", vm_id)
         timeout_s = None if "follow" in query else _RESPONSE_TIMEOUT_S
         return api.stream(f"/v1/vms/{vm_id}/logs", query, permit=permit, timeout_s=timeout_s)
 
+    def poll() -> list[ShownVm]:
+        return selected(app_vms(api, signer.account_id, app))
+
     logs = _Interleaver(request, since, is_over, omitted)
-    return logs.run(selected(vms), lines, (lambda: selected(app_vms(api, signer.account_id, app))) if follow else None)
+    return logs.run(selected(vms), lines, poll if follow else None)
 
 
 def _by_time(logs: Iterable[Iterable[LogLine]]) -> Iterator[LogLine]:
-    """Each VM's lines keep their order, even if its node's clock has jumped."""
+    """Merge logs by time. Each VM's lines keep their order, even if its node's clock has jumped."""
     return heapq.merge(*logs, key=attrgetter("time_ms"))
 
 
@@ -152,15 +159,21 @@ class _Reader:
     def _read(self, take: Callable[[LogLine], None], tail: int, state: object) -> None:
         CURRENT_TRACKER.set(self._tracker)
         since = self._cursor.resume() or self._since
-        query = {"tail": str(tail), "timestamps": "1"} | ({"since": since} if since else {})
+        query = {"tail": str(tail), "timestamps": "1"}
+        if since:
+            query["since"] = since
         if app_vm_name(self.vm):
             query["streams"] = "1"
+        if self.is_following:
+            query["follow"] = "1"
         is_open = False
         try:
             if self.vm["phase"] == "unknown":
                 raise UnavailableError(self.vm["reason"])
-            for data in self._request(self.vm["vm_id"], query | ({"follow": "1"} if self.is_following else {})):
-                is_open, self._has_noticed, self.next_tail = True, False, TAIL_COUNT_MAX
+            for data in self._request(self.vm["vm_id"], query):
+                is_open = True
+                self._has_noticed = False
+                self.next_tail = TAIL_COUNT_MAX
                 for time_ms, text in self._cursor.feed(data):
                     take(self._line(time_ms, text, names_stream="streams" in query))
             for time_ms, text in self._cursor.finish():
@@ -182,7 +195,8 @@ class _Reader:
         self._read_in = state
 
     def _line(self, time_ms: int, text: str, *, names_stream: bool = False, is_notice: bool = False) -> LogLine:
-        name, is_error = self.vm["spec"]["name"], names_stream and text.startswith("stderr ")
+        name = self.vm["spec"]["name"]
+        is_error = names_stream and text.startswith("stderr ")
         if names_stream:
             text = text.removeprefix("stderr " if is_error else "stdout ")
         return LogLine(service=service_of(self.vm), vm=name, time_ms=time_ms, text=text, is_notice=is_notice, is_error=is_error)
@@ -232,7 +246,8 @@ class _Interleaver:
         yield from notices
 
     def _follow(self, poll: Callable[[], Sequence[ShownVm]]) -> Iterator[LogLine]:
-        seen_s, tracker = time.monotonic(), CURRENT_TRACKER.get()
+        seen_s = time.monotonic()
+        tracker = CURRENT_TRACKER.get()
         while tracker is None or not tracker.is_over:
             self._start_readers()
             poll_s = time.monotonic() + POLL_INTERVAL_S
@@ -241,7 +256,8 @@ class _Interleaver:
                 time.sleep(HOLD_S if self._queue.qsize() < _QUEUED_COUNT_MAX // 2 else 0)
                 yield from self._drain()
             try:
-                self._update(vms := poll())
+                vms = poll()
+                self._update(vms)
                 seen_s = time.monotonic()
                 if self.may_end(vms) and not any(each.is_busy or each.may_have_more for each in self._readers.values()):
                     yield from self._drain()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from formation.api.apps import DataPlace
@@ -34,16 +34,27 @@ class Circumstances:
 
 def data_places(app: str, release: AppRelease, given: Circumstances) -> list[DataPlace]:
     """Describe the volumes, host folders, shares and NAS volumes of a release."""
-    specs, origins = [service.spec for service in release.services], origins_of_services(app, release.services, given.names)
+    specs = [service.spec for service in release.services]
+    origins = origins_of_services(app, release.services, given.names)
     places = []
     for spec in specs:
-        for name in (each.name for each in spec.volumes if not is_mirror_name(each.name)):
+        names = [each.name for each in spec.volumes if not is_mirror_name(each.name)]
+        for name in names:
             text = _like_a_volume(spec, given) if name in spec.named_volumes else f"one for each replica: {_NOTHING}"
             places.append(DataPlace(place=origins.get(name, name), kind="volume", protection=text))
     places += _folders(release, given)
-    outside = {each.volume.source: "NAS volume" for spec in specs for each in spec.nas_mounts}
-    outside |= {each.name: "share" for spec in specs for each in spec.shares if not is_folder(each)}
-    return [*places, *(DataPlace(place=place, kind=kind, protection=_NOTHING) for place, kind in sorted(outside.items()))]
+    places += _outside(specs)
+    return places
+
+
+def _outside(specs: Sequence[VmSpec]) -> list[DataPlace]:
+    """Describe the NAS volumes and the shares. If a name is both, it counts as a share."""
+    kinds: dict[str, str] = {}
+    for spec in specs:
+        kinds |= {each.volume.source: "NAS volume" for each in spec.nas_mounts}
+    for spec in specs:
+        kinds |= {each.name: "share" for each in spec.shares if not is_folder(each)}
+    return [DataPlace(place=place, kind=kind, protection=_NOTHING) for place, kind in sorted(kinds.items())]
 
 
 def _folders(release: AppRelease, given: Circumstances) -> Iterator[DataPlace]:
@@ -52,8 +63,10 @@ def _folders(release: AppRelease, given: Circumstances) -> Iterator[DataPlace]:
     mirrored = written_host_paths(spec for spec in specs if spec.runs_in and app_vm)
     apart = written_host_paths(spec for spec in specs if not spec.runs_in)
     for folder in mounted_folders(release, with_files=True):
-        path, kind = given.paths.get(folder.share, folder.path), given.kinds.get(folder.share, FolderKind.LIBRARY)
-        is_mirrored = folder.share in mirrored - apart and given.included.get(folder.share, True)
+        path = given.paths.get(folder.share, folder.path)
+        kind = given.kinds.get(folder.share, FolderKind.LIBRARY)
+        may_be_mirrored = folder.share not in apart and given.included.get(folder.share, True)
+        is_mirrored = may_be_mirrored and folder.share in mirrored
         if app_vm is not None and is_mirrored and kind.is_state:
             name = "state file" if folder.is_file else "state folder"
             yield DataPlace(place=path, kind=name, protection=_like_a_volume(app_vm, given))
@@ -65,9 +78,7 @@ def _folders(release: AppRelease, given: Circumstances) -> Iterator[DataPlace]:
             text = _like_a_library(folder, path, given)
             if is_mirrored:
                 text += "; the databases in it are state"
-            elif (
-                app_vm is None and folder.share in written_host_paths(specs) - apart and given.included.get(folder.share, True)
-            ):
+            elif app_vm is None and may_be_mirrored and folder.share in written_host_paths(specs):
                 text += "; formation up offers to protect its state"
             yield DataPlace(place=path, kind="library", protection=text)
 

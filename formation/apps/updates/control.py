@@ -75,10 +75,8 @@ def plan_policy(session: AppSession, app: AppDefinition, states: Collection[str]
             return None
         return PolicyPlan("remove" if app.updates == "off" or present.is_from_file else "keep", present)
     wanted = UpdateRequest(policy=_with_zone(app.updates, present), is_from_file=True)
-    mounts = [share for each in app.services for share in each.fields.get("shares", ()) if share.name not in states]
-    mounts += [mount for each in app.services if each.container for mount in each.container.nas_mounts]
     has_device = any(each.container and each.container.serial_devices for each in app.services)
-    remarks = _cautions(wanted.policy, has_other_data=not all(each.is_read_only for each in mounts), has_device=has_device)
+    remarks = _cautions(wanted.policy, has_other_data=_writes_other_data(app, states), has_device=has_device)
     if present is None:
         _check_version(session)
         return PolicyPlan("create", wanted, remarks)
@@ -150,6 +148,16 @@ def forget_logins(session: AppSession) -> None:
         _send_logins(session, {})
 
 
+def _writes_other_data(app: AppDefinition, states: Collection[str]) -> bool:
+    """Whether a service can write to a NAS, or to a share that is not among these state folders."""
+    for service in app.services:
+        shares = [share for share in service.fields.get("shares", ()) if share.name not in states]
+        nas_mounts = service.container.nas_mounts if service.container else ()
+        if not all(mount.is_read_only for mount in (*shares, *nas_mounts)):
+            return True
+    return False
+
+
 def _start(session: AppSession, report: Reporter, request: UpdateRequest) -> Workflow:
     """Start the workflow with the journal of its predecessor, unless that is the same."""
     try:
@@ -161,7 +169,8 @@ def _start(session: AppSession, report: Reporter, request: UpdateRequest) -> Wor
     observed = session.observe()
     release = release_in_use(observed.releases)
     _store_logins(session, report, release, request)
-    permitted = [node for node in restriction_of([each.spec for each in release.services]) if node in owned]
+    only_on = restriction_of([each.spec for each in release.services])
+    permitted = [node for node in only_on if node in owned]
     holders = {vm.node_id for vm in observed.members()}
     nodes = sorted(permitted or owned, key=lambda node: (node not in holders, node))
     earlier = find_workflow(session)

@@ -58,9 +58,12 @@ class LiveApp:
 
     def homes(self) -> dict[str, str]:
         """Return the node of each of the app's volumes, unless it is unreachable."""
-        observed, live = self._observe(), {row["node_id"] for row in self.turn.session.nodes() if row["live"]}
-        names = (name for spec in _holders(observed) for name in spec.named_volumes)
-        return {name: observed.home_of(name) for name in names if observed.home_of(name) in live}
+        observed = self._observe()
+        live = {row["node_id"] for row in self.turn.session.nodes() if row["live"]}
+        homes: dict[str, str] = {}
+        for spec in _holders(observed):
+            homes |= {name: observed.home_of(name) for name in spec.named_volumes}
+        return {name: node_id for name, node_id in homes.items() if node_id in live}
 
     def await_machines(self) -> None:
         """Wait until the machines with the app's data are back, or its VMs have had the time to fail over."""

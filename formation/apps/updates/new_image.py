@@ -72,8 +72,11 @@ def _check_volumes(service: ServiceRelease, *, old: set[str], new: set[str]) -> 
     if (spec.job is not None or spec.scaling is not None) and not volume_paths(spec):
         return
     kinds = (spec.volumes, spec.shares, spec.nas_mounts, guest.tmpfs, guest.shared, guest.copied, guest.bound or ())
+    mounted: list[str] = []
+    for mounts in kinds:
+        mounted += [each.path for each in mounts]
     for path in sorted(new - old):
-        if needs_volume(path, [each.path for mounts in kinds for each in mounts]):
+        if needs_volume(path, mounted):
             raise ConflictError(f"the new image of {service.name} keeps data in {path}, where it has no volume", hint=_BY_HAND)
 
 

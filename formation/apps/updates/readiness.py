@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Collection, Sequence
 
 from formation.apps.backups.partial import partial_target, replaced_part
+from formation.apps.backups.releases import services_of, volumes_of
 from formation.apps.planning.observed import Observed, has_failed, service_of
 from formation.apps.planning.planner import plan_release, plan_removal
 from formation.apps.planning.steps import Target
@@ -42,7 +43,7 @@ def check_ready(observed: Observed) -> None:
             f": {each.name} ({', '.join(each.changes) or each.why or 'missing'})" for each in plan.services if each.steps
         )
         raise ConflictError(f"it differs from its release{next(differences, '')}", hint=hint)
-    volumes = [name for service in release.services for name in service.spec.named_volumes]
+    volumes = volumes_of(release.services)
     if losses := plan_removal(replaced_part(observed, partial_target(observed, volumes))).losses:
         raise ConflictError(f"going back would delete {losses[0]}", hint="remove that, or update it with formation up")
 
@@ -55,8 +56,12 @@ def has_running_job(observed: Observed) -> bool:
 def has_other_data(release: AppRelease, observed: Observed, states: Collection[str] = ()) -> bool:
     """Whether the app can write to anything but its release's volumes, and the state folders with these shares."""
     specs = [vm.spec for vm in observed.members()]
-    released = {name for service in release.services for name in service.spec.named_volumes}
-    return writes_outside(specs, states) or any(volume.name not in released for spec in specs for volume in spec.volumes)
+    if writes_outside(specs, states):
+        return True
+    mounted: set[str] = set()
+    for spec in specs:
+        mounted.update(volume.name for volume in spec.volumes)
+    return not mounted <= volumes_of(release.services)
 
 
 def was_taken_back(services: Sequence[ServiceRelease], observed: Observed) -> bool:
@@ -66,5 +71,5 @@ def was_taken_back(services: Sequence[ServiceRelease], observed: Observed) -> bo
         return {(each.name, each.base_image or each.spec.image) for each in of}
 
     assert observed.applied is not None
-    earlier = images([each for release in observed.releases if not has_failed(release) for each in release.services])
+    earlier = images(services_of(release for release in observed.releases if not has_failed(release)))
     return not earlier.isdisjoint(images(services) - images(observed.applied.services))

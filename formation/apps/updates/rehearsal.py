@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from formation.api.host import LIST_DESTINATIONS
+from formation.apps.clones.homes import newest_copy_holders
 from formation.apps.clones.removal import cancel_expiry, remove_clone, schedule_expiry
 from formation.apps.clones.trial import LIFETIME_S, try_clone_from_client
 from formation.apps.clones.verdict import POLL_S, http_statuses
@@ -19,7 +20,6 @@ from formation.apps.planning.steps import Target
 from formation.apps.updates.checks import Checks
 from formation.apps.updates.machine import PASSED, Finding, Signal
 from formation.apps.updates.readiness import stopped_services, whole_target
-from formation.client.copies import get_set
 from formation.client.intents import claim_node
 from formation.client.polling import poll
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError
@@ -42,8 +42,10 @@ def cannot_start_sealed(finding: Finding) -> Finding:
 def spare_machines(session: AppSession, own_nodes: Collection[str]) -> list[str]:
     """Return those of the owner's nodes that hold a copy of the app's data, and do not run it."""
     members = session.observe().members()
-    sets = (get_set(session.api, vm.record.vm_id) for vm in members if vm.spec.named_volumes and vm.has_points)
-    holders = {node_id for each in sets for point in each.points[-1:] for node_id in point.copy_holders}
+    holders: set[str] = set()
+    for vm in members:
+        if vm.spec.named_volumes:
+            holders |= newest_copy_holders(session, vm)
     return sorted(holders.intersection(own_nodes) - {vm.node_id for vm in members})
 
 

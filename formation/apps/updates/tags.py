@@ -78,17 +78,16 @@ class TagWatch:
                 groups.setdefault(_key_of(service), []).append(service)
         records = [self._checked(services[0]) for services in groups.values()]
         self._save(tags=tuple(records))
-        return tuple(
-            MovedTag(
-                image=record.tag,
-                digest=record.manifest,
-                index=record.index,
-                services=tuple(each.name for each in services),
-                seen_ms=record.seen_ms,
-            )
-            for record, services in zip(records, groups.values(), strict=True)
-            if record.has_moved
-        )
+        moved = []
+        for record, services in zip(records, groups.values(), strict=True):
+            if record.has_moved:
+                names = tuple(each.name for each in services)
+                moved.append(
+                    MovedTag(
+                        image=record.tag, digest=record.manifest, index=record.index, services=names, seen_ms=record.seen_ms
+                    )
+                )
+        return tuple(moved)
 
     def due(self, moved: Sequence[MovedTag]) -> tuple[MovedTag, ...]:
         """Return those to apply now. If the last check of a tag has failed, its image may have been withdrawn."""
@@ -102,7 +101,10 @@ class TagWatch:
         Raises:
           ConflictError: only the owner can make this update.
         """
-        by_service, services = {name: tag for tag in moved for name in tag.services}, []
+        by_service: dict[str, MovedTag] = {}
+        for tag in moved:
+            by_service |= dict.fromkeys(tag.services, tag)
+        services = []
         for service in release.services:
             updated = self._updated(service, by_service[service.name]) if service.name in by_service else service
             if updated is None:
