@@ -86,7 +86,10 @@ def withdraw_folder(
     rows, account = cli.client.fetch(LIST_FOLDERS)["folders"], account and find_account(cli, account)
     # The offered path may have become a link since.
     offered = os.path.abspath(path) if any(row["path"] == os.path.abspath(path) for row in rows) else _node_path(cli, path)
-    users = [name for row in rows if row["path"] == offered and account in ("", row["account"]) for name in row["vms"]]
+    users: list[str] = []
+    for row in rows:
+        if row["path"] == offered and account in ("", row["account"]):
+            users += row["vms"]
     refusal = UsageError(f"this would shut down {', '.join(users)}", hint="confirm it with --yes")
     if users and not yes and not is_confirmed(cli, f"Shut down {', '.join(users)}?", refusal=refusal):
         return

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from formation.api.vms import ShownVm
     from formation.client.backups.new_vm import NewVm
     from formation.core.crypto.keys import KeyPair
+    from formation.core.spec import PortMap
 
 
 @command(
@@ -150,25 +151,40 @@ def _describe(plan: NewVm, node_names: Mapping[str, str]) -> str:
     from formation.core.model.secret import PRIVATE_NAME
 
     spec, process = plan.request.spec, plan.request.spec.process
+    gpus = [f"{model}:{count}" for model, count in spec.gpus.items()]
+    volumes = [
+        f"{each.name}={_disk_size(each.size_gib, is_growing=bool(each.is_growing))}:{each.path}" for each in spec.volumes
+    ]
+    shares = [f"{share.name}:{share.path}:{'ro' if share.is_read_only else 'rw'}" for share in spec.shares]
+    ports = [_port_text(port) for port in spec.publish]
+    ports += [f"127.0.0.1:{_port_text(port)}" for port in spec.local_ports]
+    nodes = [node_names.get(node_id, node_id) for node_id in spec.only_on]
+    command = [shlex.join((*(process.entrypoint or ()), *(process.args or ())))] if process else []
+    secrets = ["the service's configuration" if secret.name == PRIVATE_NAME else secret.name for secret in plan.secrets]
     fields = {
         "Name": [spec.name],
         "Image": [f"{spec.image_name} {spec.image[:19]}"],
         "Size": [
             f"{spec.vcpus} vCPU",
             f"{format_size(spec.memory_mib * MIB)} memory",
-            f"{'auto' if spec.is_root_growing else f'{spec.disk_gib}GiB'} disk",
+            f"{_disk_size(spec.disk_gib, is_growing=bool(spec.is_root_growing))} disk",
         ],
-        "GPUs": [f"{model}:{count}" for model, count in spec.gpus.items()],
-        "Volumes": [
-            f"{volume.name}={'auto' if volume.is_growing else f'{volume.size_gib}GiB'}:{volume.path}" for volume in spec.volumes
-        ],
-        "Shares": [f"{share.name}:{share.path}:{'ro' if share.is_read_only else 'rw'}" for share in spec.shares],
-        "Ports": [f"{port.host_port or 'any'}:{port.guest_port}/{port.transport}" for port in spec.publish]
-        + [f"127.0.0.1:{port.host_port or 'any'}:{port.guest_port}/{port.transport}" for port in spec.local_ports],
+        "GPUs": gpus,
+        "Volumes": volumes,
+        "Shares": shares,
+        "Ports": ports,
         "Networks": spec.networks,
-        "Only on": [node_names.get(node_id, node_id) for node_id in spec.only_on],
-        "Command": [shlex.join((*(process.entrypoint or ()), *(process.args or ())))] if process else [],
+        "Only on": nodes,
+        "Command": command,
         "Variables": sorted(spec.env),
-        "Secrets": ["the service's configuration" if secret.name == PRIVATE_NAME else secret.name for secret in plan.secrets],
+        "Secrets": secrets,
     }
     return "\n".join(f"  {title:<10}{printable(', '.join(values))}" for title, values in fields.items() if any(values))
+
+
+def _disk_size(size_gib: int, *, is_growing: bool) -> str:
+    return "auto" if is_growing else f"{size_gib}GiB"
+
+
+def _port_text(port: PortMap) -> str:
+    return f"{port.host_port or 'any'}:{port.guest_port}/{port.transport}"

@@ -15,6 +15,7 @@ from formation.apps.backups.catalog import Catalog, Source
 from formation.apps.backups.folder_files import FolderPath, databases_in, folder_at
 from formation.apps.backups.listing import target_rows
 from formation.apps.backups.readers import DirectReader, NodeReader, Reader
+from formation.apps.backups.releases import services_of, volumes_of
 from formation.apps.backups.selection import Choice, Wanted
 from formation.apps.engine.records import list_apps
 from formation.backup.target.rclone import open_storage
@@ -146,8 +147,9 @@ def newer_at_targets(
 def _app_with(cli: Cli, name: str, path: PurePosixPath) -> tuple[str, bool]:
     """Return the app whose volumes have a path, if any, and whether a point of that name would have the path too."""
     for app in list_apps(cli.client, cli.signer().account_id):
-        specs = [service.spec for release in reversed(app.releases) for service in release.services]
-        volumes = {*app.volumes, *(volume for spec in specs for volume in spec.named_volumes)}
+        services = services_of(reversed(app.releases))
+        specs = [service.spec for service in services]
+        volumes = {*app.volumes, *volumes_of(services)}
         if spec := next((each for each in specs if each.name == name), None):
             folders = [share.name for share in spec.shares if is_folder(share)]
             if disk := locate(mounts_of(spec, [*volumes, *folders]), path)[0]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TypeVar
@@ -47,14 +47,28 @@ def _state_text(row: ShownTarget) -> str:
         return "listed on its node" if row["is_node_up"] else "its node is unreachable"
     if row.get("is_away"):
         return "away"
-    findings = [
-        *(f"{app} failed: {result['error']}" for app, result in row["apps"].items() if result["error"]),
-        *(f"{app} has {format_count(len(times), 'damaged backup')}" for app, times in row.get("damaged_ms", {}).items()),
-        *(f"{drill['app']} failed its restore drill" for drill in row.get("drills", ()) if drill["is_failing"]),
-        *(f"{app}: {warning}" for app, result in row["apps"].items() for warning in result.get("warnings", ())),
-    ]
-    is_done = all(result["done_ms"] for result in row["apps"].values())
-    return next(iter(findings), "") or row["activity"] or ("no apps" if not row["apps"] else "ok" if is_done else "waiting")
+    if finding := next(_findings(row), ""):
+        return finding
+    if row["activity"]:
+        return row["activity"]
+    if not row["apps"]:
+        return "no apps"
+    return "ok" if all(result["done_ms"] for result in row["apps"].values()) else "waiting"
+
+
+def _findings(row: ShownTarget) -> Iterator[str]:
+    """Yield what is wrong at a target, the most serious first."""
+    for app, result in row["apps"].items():
+        if result["error"]:
+            yield f"{app} failed: {result['error']}"
+    for app, times in row.get("damaged_ms", {}).items():
+        yield f"{app} has {format_count(len(times), 'damaged backup')}"
+    for drill in row.get("drills", ()):
+        if drill["is_failing"]:
+            yield f"{drill['app']} failed its restore drill"
+    for app, result in row["apps"].items():
+        for warning in result.get("warnings", ()):
+            yield f"{app}: {warning}"
 
 
 def _last_text(row: ShownTarget) -> str:
@@ -209,8 +223,9 @@ def list_targets(cli: Cli) -> None:
             cli.out.remark(printable(f"{drill['app']} from {row['name']}: {drill['text']}"))
         if row["apps"] and row.get("drills") == [] and not row.get("drill_every_s"):
             cli.out.remark(f"No restore from {row['name']} has been tested: formation app drill --from {row['name']}")
-    for note in (note for row in rows for note in row.get("notes", ())):
-        cli.out.warn(note)
+    for row in rows:
+        for note in row.get("notes", ()):
+            cli.out.warn(note)
     warn_of_left_out(cli)
 
 

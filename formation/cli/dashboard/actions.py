@@ -73,7 +73,10 @@ class Actions:
     def _back_up(self) -> Result:
         self._channel.report(AppProgress("waiting", "", f"the backup of {self._name}"))
         rows = self._apps.backup(self._name)
-        for warning in dict.fromkeys(text for row in rows for text in row.get("warnings", ())):
+        warnings: list[str] = []
+        for row in rows:
+            warnings += row.get("warnings", ())
+        for warning in dict.fromkeys(warnings):
             self._channel.warn(warning)
         if not rows[0]["target"]:
             self._channel.warn("keep a backup outside the cluster too: formation backup target add NAME LOCATION")

@@ -47,7 +47,9 @@ class Watch:
     def _details(self) -> dict[str, Any]:
         api, apps = self._cloud.api, self._cloud.apps
         record, status, updates = apps.get(self._app), apps.status(self._app), apps.updates(self._app)
-        drills, releases = api.fetch(GET_STATUS).get("drills", ()), app_history(record, resume=resume_command(api, record))
+        all_drills = api.fetch(GET_STATUS).get("drills", ())
+        drills = [row for row in all_drills if (row["owner"], row["app"]) == (record.owner, record.name)]
+        releases = app_history(record, resume=resume_command(api, record))
         reword = self._channel.names.reword
         if updates.last is not None:
             updates = msgspec.structs.replace(updates, last=replace(updates.last, text=reword(updates.last.text)))
@@ -55,7 +57,7 @@ class Watch:
             "services": [each["name"] for each in status["services"]],
             "clone": status["clone"],
             "releases": [each | {"reason": reword(each["reason"])} for each in releases],
-            "drills": [row for row in drills if (row["owner"], row["app"]) == (record.owner, record.name)],
+            "drills": drills,
             "updates": msgspec.to_builtins(updates) | {"policy": str(updates.policy or "")},
             "compose": stored_compose(record.name) if self._shows_files and may_paste(record) else "",
         }

@@ -152,7 +152,10 @@ def _build_arguments(texts: list[str]) -> dict[str, str]:
 def _read_secret(text: str) -> tuple[str, bytes]:
 
     hint = "write --secret id=ID,src=FILE or --secret id=ID,env=VARIABLE"
-    fields = {key: value for key, _, value in (part.partition("=") for part in text.split(","))}
+    fields = {}
+    for part in text.split(","):
+        key, _, value = part.partition("=")
+        fields[key] = value
     # The text is not quoted, in case the user wrote the secret itself.
     if not fields.get("id") or fields.keys() - {"id", "type", "src", "source", "env"}:
         raise UsageError("--secret: expected an id, and a file or a variable", hint=hint)

@@ -101,6 +101,10 @@ def _describe(change: KernelChange, verb: str) -> str:
 
 
 def _print_restart(cli: Cli, results: Sequence[NodeKernel], *, account: str) -> None:
-    vms = (vm for result in results for change in result.changes for vm in change.vms)
-    if names := sorted({vm.name for vm in vms if account in ("", vm.owner)}):
-        cli.out.line(f"VMs change their kernel at their next start. To restart yours: formation vm restart {' '.join(names)}")
+    names: set[str] = set()
+    for result in results:
+        for change in result.changes:
+            names.update(vm.name for vm in change.vms if account in ("", vm.owner))
+    if names:
+        command = f"formation vm restart {' '.join(sorted(names))}"
+        cli.out.line(f"VMs change their kernel at their next start. To restart yours: {command}")

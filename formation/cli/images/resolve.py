@@ -139,8 +139,11 @@ def _resolve(cli: Cli, session: ImageSession, reference: str, *, may_import: boo
 
     image = fetch(session)
     others = other_architectures(session, image, fetch, lambda line: cli.out.remark(str(line)))
-    images = (image, *(() if keeps_data else others))
-    return image | {"variants": {name: variant for each in images for name, variant in variants_in(each).items()}}
+    variants = dict(variants_in(image))
+    if not keeps_data:
+        for other in others:
+            variants |= variants_in(other)
+    return image | {"variants": variants}
 
 
 def _look_up_base(cli: Cli, reference: str) -> FoundImage:
@@ -184,7 +187,10 @@ def _official_image(cli: Cli, reference: str, error: FormationError) -> Fetch:
 def _similar_image(reference: str, images: list[ShownImage]) -> str | None:
     """Return the cluster's image name or tag that was probably meant, or None."""
     name = re.split("[:@]", reference.rpartition("/")[2])[0]
-    known = [text for image in images for text in (image["name"], *(tag["name"] for tag in image["tags"]))]
+    known = []
+    for image in images:
+        known.append(image["name"])
+        known += [tag["name"] for tag in image["tags"]]
     if ":" in reference:
         # An earlier import of `redis:7` is named `redis-7`, which does not make `redis:8` a typing error.
         known = [text for text in known if not text.startswith(f"{name}-")]

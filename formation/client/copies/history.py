@@ -26,7 +26,10 @@ class History:
 
     def points(self) -> list[tuple[ShownBackups, ShownPoint]]:
         """Return all points with their sets, oldest first."""
-        return [(backups, point) for backups in self.sets for point in backups["points"]]
+        points: list[tuple[ShownBackups, ShownPoint]] = []
+        for backups in self.sets:
+            points += [(backups, point) for point in backups["points"]]
+        return points
 
     def pick(self, wanted: str | int | None, *, now_ms: int, is_exact: bool = False) -> tuple[ShownBackups, ShownPoint]:
         """Return a point as `pick_point` does, from the newest set that has one. Raises NotFoundError."""
@@ -88,7 +91,8 @@ class Catalog:
         volumes = [
             each for each in self.volumes if (each["name"], each["owner"], each["is_named"]) == (name, self.account, True)
         ]
-        newest = {copy["set_id"] for each in volumes if (copy := each["copy"])}
+        copies = [each["copy"] for each in volumes]
+        newest = {copy["set_id"] for copy in copies if copy}
         volume_ids = {each["volume_id"] for each in volumes}
         found = (each for each in self._stored() if each["set_id"] in newest or each["name"] in users or _had(each, volume_ids))
         sets = sorted(_in_order(found), key=lambda each: each["set_id"] in newest)

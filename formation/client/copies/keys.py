@@ -45,7 +45,9 @@ def reseal(
       False if the set has sealed keys, but `keys` open none of them.
     """
     opened = _opened(backup_set, keys)
-    boxes = [seal_keyring(keyring, key) for keyring in without_subsumed(list(opened.values())) for key in recipients]
+    boxes: list[SealedKeys] = []
+    for keyring in without_subsumed(list(opened.values())):
+        boxes += [seal_keyring(keyring, key) for key in recipients]
     missing = [box for box in boxes if box not in backup_set.sealed_keys]
     redundant = tuple(box_id(box) for box in opened if box not in boxes)
     # An event that removes boxes must have one for the signing key, even if the state has it already.

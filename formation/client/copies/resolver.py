@@ -94,10 +94,12 @@ class Resolver:
         found = [self.point(self.history(vm["vm_id"]), wanted)] if wanted else self._start_points(disks_id)
         if found is None:
             return None
+        names: set[str] = set()
         for backups, point in found:
             if is_reachable(point):
                 return backups, point
-        holders = sorted({holder for _, point in found for holder in point["holder_names"]})
+            names.update(point["holder_names"])
+        holders = sorted(names)
         hint = "start the VM without its data: --empty; first look for earlier disks to use with --disk: formation disk list"
         raise ConflictError(
             f"cannot recover {name}: no reachable node has a copy of its disks; nothing was changed",
@@ -113,8 +115,7 @@ class Resolver:
     def app_with(self, name: str) -> str:
         """Return the name of the app that has a VM or volume; empty: none has it."""
         for app in self._apps():
-            services = (service["spec"]["name"] for release in app["releases"] for service in release["services"])
-            if name in app["volumes"] or name in services:
+            if name in app["volumes"] or name in _vm_names(app):
                 return app["name"]
         return ""
 
@@ -158,3 +159,10 @@ class Resolver:
 def _has_snapshot(vm: ShownVm, name: str) -> bool:
     """Whether a VM has a snapshot of this name."""
     return any(snapshot["name"] == name for snapshot in vm["spec"].get("snapshots", ()))
+
+
+def _vm_names(app: ShownApp) -> Iterator[str]:
+    """Yield the name of each VM in an app's releases."""
+    for release in app["releases"]:
+        for service in release["services"]:
+            yield service["spec"]["name"]

@@ -64,9 +64,10 @@ class Access:
             return []
         if spec_of(self.vm).is_app_vm:
             return [self._read(each["vm_id"]) for each in self._volume.record.get("services", ())]
-        name, rows = spec_of(self.vm).name, self._api.fetch(LIST_VMS)
-        shared = ((row, (row["spec"].get("guest") or {}).get("shared", ())) for row in rows if row["owner"] == self.vm["owner"])
-        return [*(row for row, mounts in shared if any(mount["server"] == name for mount in mounts)), self.vm]
+        name = spec_of(self.vm).name
+        own = [row for row in self._api.fetch(LIST_VMS) if row["owner"] == self.vm["owner"]]
+        clients = [row for row in own if _mounts_from(row, name)]
+        return [*clients, self.vm]
 
     def connect_live(self) -> Connect:
         """Connect to the volume's VM as it is."""
@@ -194,3 +195,9 @@ def is_active(vm: ShownVm) -> bool:
 def _is_resting(vm: ShownVm) -> bool:
     is_current = vm["status"]["generation"] == vm["spec"]["generation"] or not vm.get("placement")
     return is_current and vm["phase"] in (VmPhase.STOPPED, VmPhase.FAILED)
+
+
+def _mounts_from(vm: ShownVm, server: str) -> bool:
+    """Whether a VM mounts a volume of the VM with this name through the network."""
+    mounts = (vm["spec"].get("guest") or {}).get("shared", ())
+    return any(mount["server"] == server for mount in mounts)

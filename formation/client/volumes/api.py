@@ -155,7 +155,10 @@ class VolumesWithFiles(Volumes):
 def _bind_mounts(app: ShownApp) -> Iterator[list[BindMountJson]]:
     """Yield the bind mounts that have volumes, for each release from the newest."""
     for release in reversed(app["releases"]):
-        yield [mount for service in release["services"] for mount in service.get("bind_mounts") or () if mount.get("volume")]
+        mounts: list[BindMountJson] = []
+        for service in release["services"]:
+            mounts += service.get("bind_mounts") or ()
+        yield [mount for mount in mounts if mount.get("volume")]
 
 
 def _matches(mount: BindMountJson, volume: str, source: str) -> bool:
