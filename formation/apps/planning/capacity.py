@@ -70,7 +70,8 @@ def shortage(needs: Amounts, free: Amounts) -> str:
 
 def estimate(candidates: Sequence[Candidate], free: Mapping[str, Amounts]) -> Estimate:
     """Try to place the candidates, the most constrained and the largest first. `free` is by node id."""
-    found, cluster = Estimate(), _Cluster(dict(free))
+    found = Estimate()
+    cluster = _Cluster(dict(free))
     lasting = [each for each in candidates if not each.spec.stands_in_for]
     found.problems += _clear_shortages(lasting, free)
     for each in sorted(lasting, key=lambda each: (len(each.nodes), -each.needs[1])):
@@ -96,17 +97,27 @@ def _clear_shortages(candidates: Sequence[Candidate], free: Mapping[str, Amounts
     sets = {frozenset(each.nodes) for each in candidates}
     for nodes in sorted({*sets, frozenset[str]().union(*sets)}, key=len):
         confined = [each.spec for each in candidates if nodes.issuperset(each.nodes)]
-        if why := shortage(total_of(needs[spec.name] for spec in confined), total_of(free[node] for node in nodes)):
+        needed = total_of(needs[spec.name] for spec in confined)
+        available = total_of(free[node] for node in nodes)
+        if why := shortage(needed, available):
             return [Problem(f"the app does not fit: {_names(confined)} need {why}", hint)]
-        for key in sorted({key for spec in confined for key in _exclusive(spec)}):
-            if len(rivals := [spec for spec in confined if key in _exclusive(spec)]) > len(nodes):
-                message = (
-                    f"{_names(rivals)} each need a node of their own because of {key}, and only {len(nodes)} can take them"
-                )
-                return [
-                    Problem(message, "add a node, or remove that port or group; a hostname under x-formation needs no port")
-                ]
+        if problem := _too_few_nodes(confined, len(nodes)):
+            return [problem]
     return []
+
+
+def _too_few_nodes(specs: Sequence[VmSpec], node_count: int) -> Problem | None:
+    """Return a problem if more VMs need the same port or group than there are nodes for them."""
+    rivals_by_key: dict[str, list[VmSpec]] = {}
+    for spec in specs:
+        for key in _exclusive(spec):
+            rivals_by_key.setdefault(key, []).append(spec)
+    for key in sorted(rivals_by_key):
+        rivals = rivals_by_key[key]
+        if len(rivals) > node_count:
+            message = f"{_names(rivals)} each need a node of their own because of {key}, and only {node_count} can take them"
+            return Problem(message, "add a node, or remove that port or group; a hostname under x-formation needs no port")
+    return None
 
 
 def _exclusive(spec: VmSpec) -> set[str]:
@@ -125,12 +136,12 @@ class _Cluster:
     taken: set[tuple[str, str]] = field(default_factory=set)
 
     def fitting(self, candidate: Candidate) -> tuple[str, ...]:
-        return tuple(
-            node
-            for node in candidate.nodes
-            if not shortage(candidate.needs, self.free[node])
-            and not any((node, key) in self.taken for key in _exclusive(candidate.spec))
-        )
+        return tuple(node for node in candidate.nodes if self._fits(candidate, node))
+
+    def _fits(self, candidate: Candidate, node: str) -> bool:
+        if shortage(candidate.needs, self.free[node]):
+            return False
+        return not any((node, key) in self.taken for key in _exclusive(candidate.spec))
 
     def take(self, candidate: Candidate) -> bool:
         if not (nodes := self.fitting(candidate)):

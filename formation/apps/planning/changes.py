@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Any
 
 from msgspec.structs import asdict, replace
@@ -59,8 +60,10 @@ def definition_changes(has: VmSpec, wanted: VmSpec) -> list[str]:
 
 def needs_restart(has: VmSpec, wanted: VmSpec) -> bool:
     """Whether the definitions differ in a way that only a new boot applies."""
-    live = {name: getattr(wanted, name) for name in (*_LIVE_FIELDS, *(_LIVE_IN_APP_VM if wanted.is_app_vm else ()))}
-    live |= image_fields(images_of(wanted)) if _keeps_images(has, wanted) else {}
+    live_fields = (*_LIVE_FIELDS, *_LIVE_IN_APP_VM) if wanted.is_app_vm else _LIVE_FIELDS
+    live = {name: getattr(wanted, name) for name in live_fields}
+    if _keeps_images(has, wanted):
+        live |= image_fields(images_of(wanted))
     return bool(definition_changes(replace(has, **live), wanted))
 
 
@@ -81,13 +84,16 @@ def live_changes(has: VmSpec, wanted: VmSpec) -> Iterator[tuple[str, Event]]:
 
 
 def _whole_vm_changes(has: VmSpec, wanted: VmSpec) -> Iterator[tuple[str, Event]]:
-    if (has.next_failover or policy_of(has)) != (policy := policy_of(wanted)):
+    policy = policy_of(wanted)
+    if (has.next_failover or policy_of(has)) != policy:
         yield f"failover {f'after {policy.failover_s} s' if policy.failover_s else 'off'}", VmFailoverSet(policy=policy)
     if set(has.only_on) != set(wanted.only_on):
         yield "permitted nodes", VmRestricted(only_on=wanted.only_on)
-    if (copies := wanted_copies(has, wanted)) != has.copies and copies is not None:
+    copies = wanted_copies(has, wanted)
+    if copies is not None and copies != has.copies:
         yield "copies", VmCopiesSet(policy=copies)
-    if has.sleep_after_s != (after_s := wanted.sleep_after_s):
+    after_s = wanted.sleep_after_s
+    if has.sleep_after_s != after_s:
         yield f"sleep {f'after {after_s} s' if after_s else 'off'}", VmSleepSet(sleep_after_s=after_s)
     if wanted.disk_gib > has.disk_gib:
         yield f"root disk {has.disk_gib}GiB -> {wanted.disk_gib}GiB", VmResized(disk_gib=wanted.disk_gib)
@@ -95,7 +101,8 @@ def _whole_vm_changes(has: VmSpec, wanted: VmSpec) -> Iterator[tuple[str, Event]
         yield "root disk grows as needed", VmResized(is_root_growing=True)
     sizes = {volume.name: volume.size_gib for volume in has.volumes}
     for volume in wanted.volumes:
-        if volume.size_gib > (size_gib := sizes.get(volume.name, volume.size_gib)):
+        size_gib = sizes.get(volume.name, volume.size_gib)
+        if volume.size_gib > size_gib:
             text = f"volume {volume.name} {size_gib}GiB -> {volume.size_gib}GiB"
             yield text, VolumeGrown(name=volume.name, size_gib=volume.size_gib)
 
@@ -127,6 +134,11 @@ def volume_changes(has: VmSpec, wanted: VmSpec) -> tuple[list[VolumeSpec], list[
 def fixed_ports(spec: VmSpec) -> set[str]:
     """Return the node's ports that the VM needs, such as `8080/tcp`."""
     return {f"{port.host_port}/{port.transport}" for port in spec.host_ports if port.host_port}
+
+
+def fixed_ports_of(specs: Iterable[VmSpec]) -> set[str]:
+    """Return the node's ports that any of these VMs needs."""
+    return set(chain.from_iterable(fixed_ports(spec) for spec in specs))
 
 
 def _differs(name: str, has: VmSpec, wanted: VmSpec) -> bool:

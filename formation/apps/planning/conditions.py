@@ -6,9 +6,9 @@ A dependency that is being updated is always awaited in full, because its trial 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
-from formation.apps.planning.observed import Observed, target_of
+from formation.apps.planning.observed import Observed, ObservedVm, target_of
 from formation.apps.planning.steps import Action, AwaitVm, ServicePlan
 from formation.core.app import ServiceRelease
 from formation.core.model.workload.member import Condition
@@ -23,22 +23,40 @@ def with_conditions(plans: Sequence[ServicePlan], services: Sequence[ServiceRele
     by_target = {target_of(specs[plan.name]): plan for plan in plans}
     result = []
     for name, plan in by_target.items():
-        spec, started, waits = specs[plan.name], set[str](), list[AwaitVm]()
+        spec = specs[plan.name]
+        started: set[str] = set()
+        waits: list[AwaitVm] = []
         for each in spec.depends_on:
-            if (other := by_target.get(each.name)) is None or each.name == spec.runs_in:
+            other = by_target.get(each.name)
+            if other is None or each.name == spec.runs_in:
                 continue
-            vms = observed.members(other.name)
             if each.condition is Condition.STARTED and other.action in _STARTS and not _needs_port(spec, specs[other.name]):
                 started.add(other.name)
             elif each.condition is Condition.HEALTHY and each.is_required and plan.action.is_update and not other.steps:
                 # Its node would stop the old version, and then delay the new one.
-                waits += [] if any(vm.is_up for vm in vms) else [AwaitVm(vm.spec) for vm in vms if vm.is_failing][:1]
-        required = {each.is_required for user in specs.values() for each in user.depends_on if each.name == name}
+                waits += _waits_for_recovery(observed.members(other.name))
         is_on_trial = any(vm.is_on_trial for vm in observed.members(plan.name))
-        is_optional = required == {False} and (spec.job is not None or (plan.action in _STARTS and not is_on_trial))
+        may_fail = spec.job is not None or (plan.action in _STARTS and not is_on_trial)
+        is_optional = may_fail and _is_optional_dependency(name, specs.values())
         steps = (*waits, *plan.steps)
         result.append(dataclasses.replace(plan, steps=steps, needs_only_start=frozenset(started), is_optional=is_optional))
     return result
+
+
+def _waits_for_recovery(vms: Sequence[ObservedVm]) -> list[AwaitVm]:
+    """Return a wait for the first failing VM of a service, unless one of its VMs is up."""
+    failing = [vm for vm in vms if vm.is_failing]
+    if not failing or any(vm.is_up for vm in vms):
+        return []
+    return [AwaitVm(failing[0].spec)]
+
+
+def _is_optional_dependency(name: str, users: Iterable[VmSpec]) -> bool:
+    """Whether some services depend on this one, but none requires it."""
+    dependencies = []
+    for user in users:
+        dependencies += [each for each in user.depends_on if each.name == name]
+    return bool(dependencies) and not any(each.is_required for each in dependencies)
 
 
 def _needs_port(spec: VmSpec, dependency: VmSpec) -> bool:

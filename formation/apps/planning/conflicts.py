@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
+from formation.apps.planning.contents import services_of, specs_of
 from formation.apps.planning.observed import Observed, has_failed, service_of, target_of
 from formation.apps.planning.steps import Problem, Target
 from formation.core.app import Outcome, ServiceRelease
@@ -29,17 +30,15 @@ def find_conflicts(target: Target, services: Sequence[ServiceRelease], observed:
 
 def own_targets(observed: Observed) -> set[str]:
     """Return the names that the app's routes may lead to."""
-    specs = [service.spec for release in observed.releases for service in release.services]
-    members = observed.members()
-    taken = {target_of(vm.spec) for vm in observed.vms.values() if vm not in members}
-    return ({target_of(spec) for spec in specs} | {target_of(vm.spec) for vm in members}) - taken
+    specs = specs_of(observed.released_services) + [vm.spec for vm in observed.members()]
+    taken = {target_of(vm.spec) for vm in observed.non_members()}
+    return {target_of(spec) for spec in specs} - taken
 
 
 def _names(service: ServiceRelease, observed: Observed) -> Iterator[Problem]:
     names = {target_of(service.spec), *(spec.name for spec in replicas_of(service.spec))}
-    members = observed.members()
-    for vm in observed.vms.values():
-        if names & {vm.spec.name, target_of(vm.spec)} and vm not in members:
+    for vm in observed.non_members():
+        if names & {vm.spec.name, target_of(vm.spec)}:
             whose = f"belongs to the app {vm.spec.app.app}" if vm.spec.app else "is not part of this app"
             yield Problem(
                 f"service {service.name} needs the name of the VM {vm.spec.name}, which {whose}",
@@ -54,24 +53,34 @@ def shared_ports(service: ServiceRelease, observed: Observed, others: Sequence[S
     Args:
       others: the services that are deployed with it.
     """
-    members = observed.members()
+    if not observed.are_ports_routed:
+        return {}
     rivals = [(each.spec, each.node_ports or ()) for each in others if each.name != service.name]
-    rivals += [(vm.spec, ()) for vm in observed.vms.values() if vm not in members]
-    return {
-        port: spec
-        for port in service.spec.host_ports
-        if observed.are_ports_routed and port.host_port and port not in (service.node_ports or ())
-        for spec, kept in rivals
-        for other in spec.host_ports
-        if (other.transport, other.host_port) == (port.transport, port.host_port) and other not in kept
-        if port in service.spec.publish or (spec.app is not None and other in spec.publish)
-    }
+    rivals += [(vm.spec, ()) for vm in observed.non_members()]
+    shared = {}
+    for port in service.spec.host_ports:
+        if not port.host_port or port in (service.node_ports or ()):
+            continue
+        for rival, node_ports in rivals:
+            if _collides(port, rival, node_ports, is_published=port in service.spec.publish):
+                shared[port] = rival
+    return shared
+
+
+def _collides(port: PortMap, rival: VmSpec, node_ports: Collection[PortMap], *, is_published: bool) -> bool:
+    """Whether another VM has the same host port. Its `node_ports` answer only on its own node, and do not count."""
+    for other in rival.host_ports:
+        if (other.transport, other.host_port) != (port.transport, port.host_port) or other in node_ports:
+            continue
+        if is_published or (rival.app is not None and other in rival.publish):
+            return True
+    return False
 
 
 def _ports(service: ServiceRelease, target: Target, observed: Observed) -> Iterator[Problem]:
     # A service keeps a port that it has shared before. Each then answers only on its own node.
     worked = (release for release in observed.releases if not has_failed(release) and release.outcome is not Outcome.APPLYING)
-    had = [each.spec for release in worked for each in release.services if each.name == service.name and not each.node_ports]
+    had = [each.spec for each in services_of(worked) if each.name == service.name and not each.node_ports]
     had += [vm.spec for vm in observed.members(service.name)]
     for port, other in shared_ports(service, observed, target.services).items():
         if not any(port in spec.host_ports for spec in had):
@@ -83,7 +92,8 @@ def _ports(service: ServiceRelease, target: Target, observed: Observed) -> Itera
 
 
 def _routes(service: ServiceRelease, observed: Observed) -> Iterator[Problem]:
-    if (older := observed.nodes_without_app_vms) and any(isinstance(route.is_private, bool) for route in service.routes):
+    older = observed.nodes_without_app_vms
+    if older and any(isinstance(route.is_private, bool) for route in service.routes):
         yield Problem(
             f"x-formation.private of {service.name} needs version {Capability.PRIVATE_ROUTES.since} on all nodes",
             f"upgrade {', '.join(older)}",

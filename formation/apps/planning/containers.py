@@ -13,12 +13,19 @@ from operator import attrgetter
 from msgspec.structs import asdict, replace
 
 from formation.apps.planning.changes import needs_restart
+from formation.apps.planning.contents import (
+    container_volumes_of,
+    may_run_on,
+    named_volumes_of,
+    services_of,
+    specs_of,
+    unnamed_volumes,
+)
 from formation.apps.planning.observed import Observed, ObservedVm, service_of
 from formation.apps.planning.service_planner import ServicePlanner
 from formation.apps.planning.steps import Action, ChangeVm, Problem, Step, TakePoint, Target
 from formation.core.app import volume_paths
 from formation.core.event.volumes import VolumeDetached
-from formation.core.model.restriction import permits
 from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
 from formation.core.spec import VmPhase, VmSpec
 from formation.core.spec.containers import mounted_volumes
@@ -38,7 +45,7 @@ class ContainerPlanner:
         self._app_vm = self.observed.app_vm
         self._next = next((spec for spec in self.wanted.values() if spec.is_app_vm), None)
         self._is_deleted = self._app_vm is not None and self._is_app_vm_deleted(self._app_vm)
-        self.moves = {service_of(vm.spec): why for vm in self.observed.members() if (why := self._why_moved(vm))}
+        self.moves = dict(self._moves())
         """Why each service that changes its VM does so."""
         self.early_volumes, self._late_volumes = self._leaving_volumes()
         """The volumes that leave the app VM before the services' steps, and after them."""
@@ -52,22 +59,28 @@ class ContainerPlanner:
         """Return why a container stops before the services' steps; empty if it does not."""
         if self._app_vm and self._next and needs_restart(self._app_vm.spec, self._next):
             return "its app VM restarts"
-        own, after = mounted_volumes(vm.spec), self.wanted.get(vm.spec.stands_in_for or vm.spec.name)
-        given_up = own - (mounted_volumes(after) if after else frozenset())
+        own = mounted_volumes(vm.spec)
+        after = self.wanted.get(vm.spec.stands_in_for or vm.spec.name)
+        given_up = own - mounted_volumes(after) if after else own
         others = [spec for spec in self.wanted.values() if spec is not after]
         # Two versions of a renamed database must not have its files open at once.
-        if names := own.intersection(self.early_volumes) | {name for spec in others for name in given_up & self._gained(spec)}:
-            return f"it gives up volume {min(names)}"
-        shared = {name for spec in others for name in mounted_volumes(spec)}
-        changing = {each.mount.volume for each in self.target.sends} & shared
-        if names := own & (changing | {each.mount.volume for each in self.target.fetches}):
+        leaving = own.intersection(self.early_volumes)
+        for spec in others:
+            leaving |= given_up & self._gained(spec)
+        if leaving:
+            return f"it gives up volume {min(leaving)}"
+        sent = {each.mount.volume for each in self.target.sends}
+        fetched = {each.mount.volume for each in self.target.fetches}
+        changing = (sent & container_volumes_of(others)) | fetched
+        if names := own & changing:
             return f"files change in volume {min(names)}"
         return ""
 
     def backups(self, deleted: Collection[ObservedVm]) -> list[Step]:
         """Return the points to take before services change their VMs, with or without a copy policy."""
         holders = [self.observed.enclosing(vm) for vm in deleted if self.moves and volume_paths(vm.spec)]
-        return [TakePoint(name) for name in dict.fromkeys(vm.spec.name for vm in holders if vm.has_named_disks)]
+        names = dict.fromkeys(vm.spec.name for vm in holders if vm.has_named_disks)
+        return [TakePoint(name) for name in names]
 
     def last_steps(self) -> list[Step]:
         """Detach the volumes that nothing mounts any more. Until then, a failed update can go back to them."""
@@ -76,18 +89,18 @@ class ContainerPlanner:
     def problems(self) -> Iterator[Problem]:
         """Yield what keeps the services from getting their VMs."""
         for vm in self.observed.members():
-            name, outer = vm.spec.name, self.observed.enclosing(vm)
+            name = vm.spec.name
+            outer = self.observed.enclosing(vm)
             loses_volume = not vm.is_finished and mounted_volumes(vm.spec) & {*self.early_volumes, *self._late_volumes}
             if vm.spec.runs_in and service_of(vm.spec) in self.target.untouched and (self._is_deleted or loses_volume):
                 message = f"{name} is not being deployed, but would lose its {'app VM' if self._is_deleted else 'volume'}"
                 yield Problem(message, f"deploy it too, or delete it: formation vm delete {name}")
-            added = mounted_volumes(vm.spec) & {each.name for each in outer.spec.volumes}.difference(outer.spec.named_volumes)
+            added = mounted_volumes(vm.spec).intersection(unnamed_volumes(outer.spec))
             if added and service_of(vm.spec) in self.moves and not self._is_deleted:
                 hint = f"run formation volume keep {name} {min(added)}, and mount it in the Compose file as an external volume"
                 yield Problem(f"{name} would leave its app VM without volume {min(added)}, which was added by hand", hint)
-            is_needed = service_of(vm.spec) in self.moves or (
-                self._next and set(vm.spec.named_volumes) & self._gained(self._next)
-            )
+            gives_volume = self._next and set(vm.spec.named_volumes) & self._gained(self._next)
+            is_needed = service_of(vm.spec) in self.moves or gives_volume
             if is_needed and outer.phase is VmPhase.UNKNOWN and volume_paths(vm.spec):
                 hint = f"start that node, or start the VM from its copy: formation vm recover {outer.spec.name}"
                 yield Problem(f"{name} and its data are on {outer.node}, which is unreachable", hint)
@@ -100,9 +113,13 @@ class ContainerPlanner:
         service = next((each for each in self.target.services if each.spec.is_app_vm and each.spec.app == vm.spec.app), None)
         if service is None:
             return True
-        return (
-            ServicePlanner(service, self.target, self.observed, restart_reason="", updated=()).plan().action is Action.REPLACE
-        )
+        planner = ServicePlanner(service, self.target, self.observed, restart_reason="", updated=())
+        return planner.plan().action is Action.REPLACE
+
+    def _moves(self) -> Iterator[tuple[str, str]]:
+        for vm in self.observed.members():
+            if why := self._why_moved(vm):
+                yield service_of(vm.spec), why
 
     def _why_moved(self, vm: ObservedVm) -> str:
         after = next((spec for spec in self.wanted.values() if spec.app == vm.spec.app), None)
@@ -117,7 +134,7 @@ class ContainerPlanner:
             return [], []
         has = self._app_vm.spec
         leaving = [name for name in has.named_volumes if name not in self._next.named_volumes]
-        claimed = {name for spec in self.wanted.values() for name in spec.named_volumes}
+        claimed = named_volumes_of(self.wanted.values())
         is_full = len(has.volumes) + len(self._gained(self._next)) > APP_VM_VOLUME_COUNT_MAX
         # The default failover of a VM without data must not apply while it still has volumes.
         early = [name for name in leaving if name in claimed or is_full or not self._next.volumes]
@@ -138,20 +155,23 @@ def detach_volumes(app_vm: ObservedVm, names: Collection[str], *, is_required: b
 
 def _scattered_volumes(app_vm: VmSpec, observed: Observed) -> Iterator[Problem]:
     """Say how to bring an app VM's volumes together on a node that it may use, preferably the one with most of the data."""
-    homes = {name: node_id for name in app_vm.named_volumes if (node_id := observed.home_of(name))}
-    usable = [
-        node_id
-        for node_id, labels in observed.node_labels.items()
-        if permits(app_vm.only_on, node_id) and app_vm.require.items() <= labels.items()
-    ]
+    homes = {name: observed.home_of(name) for name in app_vm.named_volumes if observed.home_of(name)}
+    usable = [node_id for node_id, labels in observed.node_labels.items() if may_run_on(app_vm, node_id, labels)]
     present = observed.app_vm.spec.named_volumes if observed.app_vm else ()
     if not usable or homes.keys() <= set(present):
         return
-    best = max(usable, key=lambda node_id: sum(1 + observed.volumes[name].used_mib for name in homes if homes[name] == node_id))
-    node, commands = observed.node_labels[best]["node"], list[str]()
-    for name in (away := [name for name in homes if homes[name] != best]):
+
+    def weight_on(node_id: str) -> int:
+        return sum(1 + observed.volumes[name].used_mib for name in homes if homes[name] == node_id)
+
+    best = max(usable, key=weight_on)
+    node = observed.node_labels[best]["node"]
+    away = [name for name in homes if homes[name] != best]
+    commands = []
+    for name in away:
         vm = observed.vm_by_id(observed.volumes[name].vm_id)
-        commands.append(f"formation {f'vm migrate {vm.spec.name}' if vm else f'volume recover {name}'} --to {node}")
+        action = f"vm migrate {vm.spec.name}" if vm else f"volume recover {name}"
+        commands.append(f"formation {action} --to {node}")
     if away:
         message = f"{app_vm.name} needs all of its volumes on one node, but {node} lacks {', '.join(away)}"
         yield Problem(message, f"move the data first: {' && '.join(dict.fromkeys(commands))}")
@@ -167,8 +187,10 @@ def with_settings_of_others(target: Target, observed: Observed) -> Target:
     wanted = next((each for each in target.services if each.spec.is_app_vm), None)
     if app_vm is None or applied is None or wanted is None or all(spec.job for spec in others):
         return target
-    recent = [each.spec for release in observed.releases if release.number >= applied.number for each in release.services]
-    has = replace(app_vm.spec, **asdict(policy)) if (policy := app_vm.spec.next_failover) else app_vm.spec
+    recent = specs_of(services_of(release for release in observed.releases if release.number >= applied.number))
+    has = app_vm.spec
+    if has.next_failover:
+        has = replace(has, **asdict(has.next_failover))
     kept: dict[str, object] = {}
     for fields in _WHOLE_VM_SETTINGS:
         setting = attrgetter(*fields)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from formation.apps.planning.contents import shared_mounts
 from formation.compose.names import anonymous_volume_name
 from formation.core.app import ServiceRelease
 from formation.core.model.workload.container import ContainerOptions
@@ -28,13 +29,17 @@ def as_container(service: ServiceRelease, app_vm: VmSpec, options: ContainerOpti
 
 def as_separate_vm(service: ServiceRelease, app_vm: VmSpec, *, server: VmSpec | None = None) -> ServiceRelease:
     """Return a container as a VM with its volumes, except those of a file server, and with its app VM's policies."""
-    spec, guest, sizing = service.spec, service.spec.guest or GuestOptions(), service.spec.effective_sizing
-    disks, served = {each.name: each for each in app_vm.volumes}, server.named_volumes if server else ()
+    spec = service.spec
+    guest = spec.guest or GuestOptions()
+    sizing = spec.effective_sizing
+    disks = {each.name: each for each in app_vm.volumes}
+    served = server.named_volumes if server else ()
     shared = tuple(replace(each, server=server.name) for each in guest.shared if server and each.volume in served)
     own = (each for each in guest.shared if each.volume not in served)
     volumes = tuple(replace(disks[each.volume], path=each.path, is_read_only=each.is_read_only) for each in own)
     copied = tuple(each for each in guest.copied if each.volume not in served)
-    guest, has_data = replace(guest, shared=shared, copied=copied, container=UNSET), bool(volumes or spec.shares)
+    guest = replace(guest, shared=shared, copied=copied, container=UNSET)
+    has_data = bool(volumes or spec.shares)
     spec = replace(
         spec,
         runs_in=UNSET,
@@ -61,16 +66,11 @@ def with_borrowed_volumes(container: VmSpec, lender: VmSpec, *, is_read_only: bo
     assert guest is not None
     assert guest.container is not UNSET
     stated = [each for each in guest.shared if not _is_anonymous(container, each)]
-    taken = {
-        each.path
-        for mounts in (stated, guest.tmpfs, guest.copied, guest.bound or (), container.shares, container.nas_mounts)
-        for each in mounts
-    }
-    borrowed = {
-        each.path: replace(each, is_read_only=each.is_read_only or is_read_only)
-        for each in (lender.guest.shared if lender.guest else ())
-        if _is_anonymous(lender, each) and each.path not in taken
-    }
+    taken: set[str] = set()
+    for mounts in (stated, guest.tmpfs, guest.copied, guest.bound or (), container.shares, container.nas_mounts):
+        taken.update(mount.path for mount in mounts)
+    lent = [mount for mount in shared_mounts(lender) if _is_anonymous(lender, mount) and mount.path not in taken]
+    borrowed = {mount.path: replace(mount, is_read_only=mount.is_read_only or is_read_only) for mount in lent}
     shared = (*(each for each in guest.shared if each.path not in borrowed), *borrowed.values())
     options = replace(guest.container, unfilled_paths=(*guest.container.unfilled_paths, *borrowed))
     return replace(container, guest=replace(guest, shared=shared, container=options))

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from formation.apps.planning.conditions import with_conditions
 from formation.apps.planning.containers import detach_volumes
+from formation.apps.planning.contents import container_volumes_of, dependency_names
 from formation.apps.planning.observed import Observed, ObservedVm, service_of, target_of
 from formation.apps.planning.planner import plan_removal, removal_order
 from formation.apps.planning.steps import Action, AwaitReplicas, AwaitVm, Plan, ServicePlan, StartVm, Step, StopVm
@@ -15,7 +16,6 @@ from formation.core.app import ServiceRelease
 from formation.core.errors import NotFoundError
 from formation.core.model.workload.member import Condition
 from formation.core.spec import Desired, VmPhase
-from formation.core.spec.containers import mounted_volumes
 
 Edges = Mapping[str, Collection[str]]
 
@@ -24,18 +24,24 @@ def dependencies_of(observed: Observed) -> dict[str, set[str]]:
     """Return the services that each service depends on. Each key comes after its dependencies."""
     vms = removal_order(observed.members())[::-1]
     names = {target_of(vm.spec): service_of(vm.spec) for vm in vms}
-    return {service_of(vm.spec): {names[each.name] for each in vm.spec.depends_on if each.name in names} for vm in vms}
+    dependencies = {}
+    for vm in vms:
+        dependencies[service_of(vm.spec)] = {names[name] for name in dependency_names(vm.spec) if name in names}
+    return dependencies
 
 
 def reversed_edges(edges: Edges) -> dict[str, set[str]]:
     """Return the services that lead to each service."""
-    return {name: {other for other in edges if name in edges[other]} for name in edges}
+    users = {}
+    for name in edges:
+        users[name] = {other for other in edges if name in edges[other]}
+    return users
 
 
 def selected(observed: Observed, services: Collection[str]) -> set[str]:
     """Return the named services that have VMs; all of them if none is named. Raises NotFoundError."""
     existing = {service_of(vm.spec) for vm in observed.members()}
-    known = existing | {service.name for release in observed.releases for service in release.services}
+    known = existing | {service.name for service in observed.released_services}
     if unknown := sorted(set(services) - known):
         hint = f"its services: {', '.join(sorted(known))}" if known else "formation app list"
         raise NotFoundError(f"app {observed.name} has no service {unknown[0][:80]!r}", hint=hint)
@@ -49,7 +55,8 @@ def is_off(vm: ObservedVm) -> bool:
 
 def plan_stop(observed: Observed, services: Collection[str]) -> Plan:
     """Plan to stop services, each before those that it depends on."""
-    users, plans = reversed_edges(dependencies_of(observed)), []
+    users = reversed_edges(dependencies_of(observed))
+    plans = []
     for name in reversed(users):
         vms = removal_order(observed.members(name)) if name in services else []
         steps = tuple(StopVm(vm.spec.name) for vm in vms if _needs_stop(vm))
@@ -67,24 +74,32 @@ def plan_start(observed: Observed, services: Collection[str], *, is_restart: boo
       must_run: a service that does not stay up is an error. Otherwise it is one only if another cannot boot without it.
     """
     needs = dependencies_of(observed)
-    wanted, plans, releases = reachable(services, needs), [], []
-    for name in (name for name in needs if name in wanted):
-        if not (vms := [vm for vm in observed.members(name) if not vm.spec.stands_in_for]):
+    wanted = reachable(services, needs)
+    plans = []
+    releases = []
+    for name in needs:
+        vms = observed.regular_members(name)
+        if name not in wanted or not vms:
             continue
         is_named = name in services
         steps = () if vms[0].is_finished and not is_named else tuple(_start(vms, is_restart=is_restart and is_named))
         plans.append(ServicePlan(name=name, action=Action.START, steps=steps, after=frozenset(needs[name])))
         releases.append(ServiceRelease(name=name, spec=vms[0].spec))
-    conditions = (each for release in releases for each in release.spec.depends_on)
-    required = {each.name for each in conditions if each.is_required and each.condition is not Condition.STARTED}
-    required |= {each.spec.name for each in releases if each.spec.is_app_vm}
+    required = _required_for_boot(releases)
     optional = {each.name for each in releases if not must_run and target_of(each.spec) not in required}
-    return Plan(
-        services=tuple(
-            dataclasses.replace(plan, is_optional=plan.is_optional or plan.name in optional)
-            for plan in with_conditions(plans, releases, observed)
-        )
-    )
+    plans = with_conditions(plans, releases, observed)
+    plans = [dataclasses.replace(plan, is_optional=plan.is_optional or plan.name in optional) for plan in plans]
+    return Plan(services=tuple(plans))
+
+
+def _required_for_boot(services: Sequence[ServiceRelease]) -> set[str]:
+    """Return the names of the app VM, and of the dependencies that must do more than start before a service can boot."""
+    required = {service.spec.name for service in services if service.spec.is_app_vm}
+    for service in services:
+        for dependency in service.spec.depends_on:
+            if dependency.is_required and dependency.condition is not Condition.STARTED:
+                required.add(dependency.name)
+    return required
 
 
 def plan_service_removal(observed: Observed, services: Collection[str]) -> Plan:
@@ -93,14 +108,15 @@ def plan_service_removal(observed: Observed, services: Collection[str]) -> Plan:
     An app VM goes with all of its containers. While it stays, it gives up the volumes that only the deleted ones mount.
     """
     app_vm, members = observed.app_vm, observed.members()
-    leaving = {
-        vm.spec.name: vm for vm in members if {service_of(vm.spec), service_of(observed.enclosing(vm).spec)} & {*services}
-    }
-    staying, last = [vm.spec for vm in members if vm.spec.runs_in and vm.spec.name not in leaving], list[Step]()
+
+    def is_leaving(vm: ObservedVm) -> bool:
+        return service_of(vm.spec) in services or service_of(observed.enclosing(vm).spec) in services
+
+    leaving = {vm.spec.name: vm for vm in members if is_leaving(vm)}
+    staying = [vm.spec for vm in members if vm.spec.runs_in and vm.spec.name not in leaving]
+    last: list[Step] = []
     if app_vm is not None and staying:
-        unused = {name for vm in leaving.values() for name in mounted_volumes(vm.spec)}.difference(
-            *map(mounted_volumes, staying)
-        )
+        unused = container_volumes_of(vm.spec for vm in leaving.values()) - container_volumes_of(staying)
         last = detach_volumes(app_vm, sorted(unused.intersection(app_vm.spec.named_volumes)), is_required=False)
     elif app_vm is not None:
         leaving[app_vm.spec.name] = app_vm

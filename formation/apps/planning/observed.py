@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from formation.apps.planning.contents import services_of
 from formation.client.vms.condition import is_failing
 from formation.compose.network_table import NetworkTable
-from formation.core.app import AppRecord, AppRelease, Outcome
+from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
 from formation.core.failover import failover_source
 from formation.core.model.ingress import Publication
 from formation.core.model.workload.docker_names import ProjectNames
@@ -192,6 +193,11 @@ class Observed:
         return self.app.releases if self.app else ()
 
     @property
+    def released_services(self) -> list[ServiceRelease]:
+        """The services of all of the app's releases, those of the newest last."""
+        return services_of(self.releases)
+
+    @property
     def own_volumes(self) -> list[str]:
         """The names of the existing volumes that the app has created."""
         return [name for name in (self.app.volumes if self.app else ()) if name in self.volumes]
@@ -227,12 +233,19 @@ class Observed:
 
     def members(self, service: str | None = None) -> list[ObservedVm]:
         """Return the VMs of the app or of one of its services, including stand-ins, by replica number and name."""
-        found = [
-            vm
-            for vm in self.vms.values()
-            if vm.spec.app is not None and vm.spec.app.app == self.name and service in (None, vm.spec.app.service)
-        ]
+        found = [vm for vm in self.vms.values() if self._is_member(vm.spec, service)]
         return sorted(found, key=lambda vm: (vm.spec.replica, vm.spec.name))
+
+    def _is_member(self, spec: VmSpec, service: str | None) -> bool:
+        return spec.app is not None and spec.app.app == self.name and service in (None, spec.app.service)
+
+    def regular_members(self, service: str | None = None) -> list[ObservedVm]:
+        """Return the `members` that are not stand-ins."""
+        return [vm for vm in self.members(service) if not vm.spec.stands_in_for]
+
+    def non_members(self) -> list[ObservedVm]:
+        """Return the account's VMs that are not part of the app."""
+        return [vm for vm in self.vms.values() if not self._is_member(vm.spec, None)]
 
     def vm_by_id(self, vm_id: str) -> ObservedVm | None:
         """Return one of the account's VMs."""

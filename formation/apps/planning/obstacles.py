@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from formation.apps.planning.changes import fixed_ports
+from formation.apps.planning.changes import fixed_ports, fixed_ports_of
+from formation.apps.planning.contents import shared_mounts, volumes_of
 from formation.apps.planning.observed import Observed, service_of
 from formation.compose.definition import AppDefinition
 from formation.compose.mapping import file_server
@@ -24,9 +25,12 @@ OWN_INIT = "its image has its own init system"
 def why_cannot_join(spec: VmSpec, others: Sequence[VmSpec], architecture: str) -> str:
     """Return why a service cannot run in one VM with these others; empty if it can."""
     specs = [*others, spec]
-    volumes, shares = {name for each in specs for name in volume_paths(each)}, {s.name for each in specs for s in each.shares}
-    ports = fixed_ports(spec) & {port for each in others for port in fixed_ports(each)}
-    is_misplaced = any(merged(key, [getattr(each, key) for each in specs]) is None for key in PLACEMENT_KEYS)
+    volumes = volumes_of(specs)
+    shares: set[str] = set()
+    for each in specs:
+        shares.update(share.name for share in each.shares)
+    ports = fixed_ports(spec) & fixed_ports_of(others)
+    is_misplaced = any(_disagree_on(key, specs) for key in PLACEMENT_KEYS)
     count = sum(len(replicas_of(each)) for each in specs)
     obstacles = (
         (count > SERVICE_COUNT_MAX, f"an app VM has at most {SERVICE_COUNT_MAX} services and replicas"),
@@ -38,6 +42,11 @@ def why_cannot_join(spec: VmSpec, others: Sequence[VmSpec], architecture: str) -
         (len(spec.depends_on) >= DEPENDENCY_COUNT_MAX, f"it has {DEPENDENCY_COUNT_MAX} dependencies"),
     )
     return why_needs_vm(spec) or next((text for applies, text in obstacles if applies), "")
+
+
+def _disagree_on(key: str, specs: Sequence[VmSpec]) -> bool:
+    """Whether no value of a setting suits all of these services."""
+    return merged(key, [getattr(spec, key) for spec in specs]) is None
 
 
 def find_obstacles(app: AppDefinition, specs: Mapping[str, VmSpec], observed: Observed) -> dict[str, str]:
@@ -57,7 +66,9 @@ def find_obstacles(app: AppDefinition, specs: Mapping[str, VmSpec], observed: Ob
     found = {}
     for name in sorted(reasons, key=rank):
         why = why_cannot_join(specs[name], joined, architecture_of(specs[app.app_vm.name]))
-        if why := why or ("" if observed.members(name) else _why_data_is_apart(specs[name], joined, observed)):
+        if not why and not observed.members(name):
+            why = _why_data_is_apart(specs[name], joined, observed)
+        if why:
             found[name] = why
         else:
             joined.append(specs[name])
@@ -79,13 +90,17 @@ def unbound_services(app: AppDefinition, observed: Observed) -> dict[str, str]:
 def _why_data_is_apart(spec: VmSpec, others: Sequence[VmSpec], observed: Observed) -> str:
     """A new service may find data that another node has, or that `backup restore` has put into a VM outside the app."""
     restored = {name: vm.node_id for name, vm in observed.vms.items() if vm.spec.app is None}
-    if spec.guest and spec.guest.shared and (server := vm_name(observed.name, file_server.NAME)) in restored:
+    server = vm_name(observed.name, file_server.NAME)
+    if shared_mounts(spec) and server in restored:
         return f"it takes over the volumes of the VM {server}"
 
     def homes_of(service: VmSpec) -> set[str]:
         return {restored.get(service.name, ""), *map(observed.home_of, volume_paths(service))} - {""}
 
-    own, homes = homes_of(spec), {node_id for each in others for node_id in homes_of(each)}
-    return (
-        "its data is on another node than that of the other services" if own and len(own | homes) > max(1, len(homes)) else ""
-    )
+    own = homes_of(spec)
+    homes: set[str] = set()
+    for other in others:
+        homes |= homes_of(other)
+    if own and len(own | homes) > max(1, len(homes)):
+        return "its data is on another node than that of the other services"
+    return ""

@@ -7,17 +7,26 @@ deployment resumes, drift is repaired, and a failed release is reverted.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from formation.apps.planning.changes import fixed_ports
+from formation.apps.planning.adoption import adopt_restored_vms
+from formation.apps.planning.changes import fixed_ports, fixed_ports_of
 from formation.apps.planning.conditions import with_conditions
 from formation.apps.planning.conflicts import find_conflicts, own_targets
 from formation.apps.planning.containers import ContainerPlanner, detach_volumes, with_settings_of_others
-from formation.apps.planning.grouping import namespace_owners
-from formation.apps.planning.observed import Observed, ObservedVm, ObservedVolume, service_of, target_of
-from formation.apps.planning.service_planner import ServicePlanner, lost_with, retire
+from formation.apps.planning.contents import (
+    dependency_names,
+    named_volumes_of,
+    networks_of,
+    route_keys_of,
+    shared_mounts,
+    specs_of,
+)
+from formation.apps.planning.observed import Observed, ObservedVm, service_of, target_of
+from formation.apps.planning.ordering import deployment_order
+from formation.apps.planning.service_planner import ServicePlanner, lost_with_all, retire
 from formation.apps.planning.steps import (
     Action,
     AdoptVolumes,
@@ -35,11 +44,9 @@ from formation.apps.planning.steps import (
     TakePoint,
     Target,
 )
-from formation.compose.graph import reachable
 from formation.core.app import ServiceRelease
 from formation.core.event.volumes import VolumeDetached
 from formation.core.model.vm_networks import DEFAULT_NETWORK
-from formation.core.model.workload.copied import hidden_path
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.definition import replicas_of
@@ -60,60 +67,45 @@ def plan_release(
       removes_first: VMs that the target lacks are deleted first, because their capacity is needed.
       is_revert: a service goes before the running ones that it depends on, the reverse of a deployment.
     """
-    adopted, target, observed = _adopt(with_settings_of_others(target, observed), observed)
-    services = [service for service in target.services if service.name not in target.untouched]
-    problems = list(find_conflicts(target, services, observed))
-    wanted = {spec.name: spec for service in services for spec in replicas_of(service.spec)}
-    surplus = [vm for vm in removal_order(observed.members()) if _is_surplus(vm, wanted, target)]
+    adopted, target, observed = adopt_restored_vms(with_settings_of_others(target, observed), observed)
+    services = target.active_services
+    wanted = _specs_by_vm_name(services)
     containers = ContainerPlanner(target, wanted, observed)
-    problems += containers.problems()
-    early = [
-        vm
-        for vm in removal_order(observed.members())
-        if containers.must_go_first(vm) or (vm in surplus and (removes_first or _is_in_the_way(vm, wanted)))
-    ]
-    first = [*containers.backups(early), *(CreateNetwork(name) for name in missing_networks(target, observed))]
+    problems = [*find_conflicts(target, services, observed), *containers.problems(), *_cut_off_clients(target, observed)]
+
+    members = removal_order(observed.members())
+    surplus = [vm for vm in members if _is_surplus(vm, wanted, target)]
+    in_the_way = [vm for vm in surplus if removes_first or _is_in_the_way(vm, wanted)]
+    early = [vm for vm in members if containers.must_go_first(vm) or vm in in_the_way]
+
+    first = containers.backups(early)
+    first += [CreateNetwork(name) for name in missing_networks(target, observed)]
     first += adopted
-    growing = {volume.name for spec in wanted.values() for volume in spec.volumes if volume.is_growing}
-    first += [
-        CreateVolume(name, size_gib, name in growing)
-        for name, size_gib in target.volumes.items()
-        if name not in observed.volumes
-    ]
-    problems += _cut_off_clients(target, observed)
+    first += _new_volumes(target, wanted, observed)
     rest = _make_way(containers, early, first)
 
-    deleted = [*surplus, *(vm for vm in early if vm not in surplus)]
-    plans, losses, notes = list[ServicePlan](), [loss for vm in deleted for loss in lost_with(vm)], list(target.notes)
+    losses = lost_with_all(surplus) + lost_with_all(vm for vm in early if vm not in surplus)
     losses += [f"the VM {each.name} with its root disk; the app takes over its volumes" for each in adopted]
-    notes += [
-        f"the app has volume {name} already, so the one in {each.name} becomes a retained disk"
-        for each in adopted
-        for name in each.duplicates
-    ]
-    for service, after in _in_order(services, rest, is_revert=is_revert):
-        reason, updated = (restart_reasons or {}).get(service.name, ""), {each.name for each in plans if each.action.is_update}
+    notes = [*target.notes, *_duplicate_notes(adopted)]
+
+    plans: list[ServicePlan] = []
+    for service, after in deployment_order(services, rest, is_revert=is_revert):
+        reason = (restart_reasons or {}).get(service.name, "")
+        updated = {each.name for each in plans if each.action.is_update}
         planner = ServicePlanner(service, target, rest, restart_reason=reason, updated=updated)
-        plan = planner.plan()
-        if plan.action is Action.KEEP and any(service_of(vm.spec) == service.name for vm in surplus):
-            plan = dataclasses.replace(plan, action=Action.CHANGE, changes=("replicas",))
-        elif service.name in containers.moves:
-            plan = dataclasses.replace(plan, action=Action.REPLACE, why=containers.moves[service.name])
-        elif service.spec.runs_in and plan.action in (Action.START, Action.UPDATE):
-            reasons = map(containers.why_stopped, observed.members(service.name))
-            plan = dataclasses.replace(plan, why=next(filter(None, reasons), plan.why))
+        plan = _with_outside_causes(planner.plan(), service, containers, surplus)
         plans.append(dataclasses.replace(plan, after=after))
         problems += planner.problems
         losses += planner.losses
         notes += planner.notes
-    plans = plans if is_revert else with_conditions(plans, services, rest)
-    for name in dict.fromkeys(service_of(vm.spec) for vm in surplus):
-        if all(service.name != name for service in services):
-            kept = ", ".join(volume for vm in observed.members(name) for volume in _data_of(vm.spec))
-            plans.append(ServicePlan(name=name, action=Action.REMOVE, why=f"keeps the data in {kept}" if kept else ""))
+    if not is_revert:
+        plans = with_conditions(plans, services, rest)
+    plans += _removed_services(surplus, services, observed)
 
-    last = [*_removed_routes(target, observed), *(step for vm in surplus if vm not in early for step in retire(vm))]
-    last += [*containers.last_steps(), *_leftovers(target, observed)]
+    last = list(_removed_routes(target, observed))
+    last += _retire_all(vm for vm in surplus if vm not in early)
+    last += containers.last_steps()
+    last += _leftovers(target, observed)
     return Plan(
         first=tuple(first),
         services=tuple(plans),
@@ -122,6 +114,64 @@ def plan_release(
         losses=tuple(losses),
         notes=tuple(notes),
     )
+
+
+def _specs_by_vm_name(services: Sequence[ServiceRelease]) -> dict[str, VmSpec]:
+    """Return the spec of each VM that the services need, including each replica."""
+    specs: dict[str, VmSpec] = {}
+    for service in services:
+        specs |= {spec.name: spec for spec in replicas_of(service.spec)}
+    return specs
+
+
+def _new_volumes(target: Target, wanted: Mapping[str, VmSpec], observed: Observed) -> Iterator[CreateVolume]:
+    growing: set[str] = set()
+    for spec in wanted.values():
+        growing.update(volume.name for volume in spec.volumes if volume.is_growing)
+    for name, size_gib in target.volumes.items():
+        if name not in observed.volumes:
+            yield CreateVolume(name, size_gib, name in growing)
+
+
+def _duplicate_notes(adopted: Sequence[AdoptVolumes]) -> Iterator[str]:
+    for step in adopted:
+        for name in step.duplicates:
+            yield f"the app has volume {name} already, so the one in {step.name} becomes a retained disk"
+
+
+def _with_outside_causes(
+    plan: ServicePlan, service: ServiceRelease, containers: ContainerPlanner, surplus: Sequence[ObservedVm]
+) -> ServicePlan:
+    """Make a service's plan show what the plan's first and last steps do to that service."""
+    if plan.action is Action.KEEP and any(service_of(vm.spec) == service.name for vm in surplus):
+        return dataclasses.replace(plan, action=Action.CHANGE, changes=("replicas",))
+    if service.name in containers.moves:
+        return dataclasses.replace(plan, action=Action.REPLACE, why=containers.moves[service.name])
+    if service.spec.runs_in and plan.action in (Action.START, Action.UPDATE):
+        for vm in containers.observed.members(service.name):
+            if why := containers.why_stopped(vm):
+                return dataclasses.replace(plan, why=why)
+    return plan
+
+
+def _removed_services(
+    surplus: Sequence[ObservedVm], staying: Sequence[ServiceRelease], observed: Observed
+) -> Iterator[ServicePlan]:
+    """Yield a plan without steps for each service that loses all of its VMs."""
+    staying_names = {service.name for service in staying}
+    for name in dict.fromkeys(service_of(vm.spec) for vm in surplus):
+        if name in staying_names:
+            continue
+        volumes: list[str] = []
+        for vm in observed.members(name):
+            volumes += _data_of(vm.spec)
+        kept = ", ".join(volumes)
+        yield ServicePlan(name=name, action=Action.REMOVE, why=f"keeps the data in {kept}" if kept else "")
+
+
+def _retire_all(vms: Iterable[ObservedVm], *, stops_first: bool = False) -> Iterator[Step]:
+    for vm in vms:
+        yield from retire(vm, stops_first=stops_first)
 
 
 def _make_way(containers: ContainerPlanner, early: Sequence[ObservedVm], first: list[Step]) -> Observed:
@@ -135,25 +185,23 @@ def _make_way(containers: ContainerPlanner, early: Sequence[ObservedVm], first: 
         vms[vm.spec.name] = _stopped(vm, vm.spec)
 
     for vm in touched:
-        if vm.spec.runs_in:
-            must_stop = vm in early or bool(containers.why_stopped(vm))
-        else:
-            must_stop = (
-                containers.must_go_first(vm) or bool(_lost_shared_volume(vm, target, observed)) or _has_transfer(vm, target)
-            )
-        if must_stop and vm.node_id and vm.phase is not VmPhase.UNKNOWN and not _is_done(vm):
+        is_reachable = vm.node_id and vm.phase is not VmPhase.UNKNOWN
+        if _must_stop_first(vm, containers, early) and is_reachable and not _is_done(vm):
             stop(vm)
-    for fetch in (each for each in target.fetches if each.name in observed.vms):
-        if fetch.mount.volume in (vm := observed.vms[fetch.name]).spec.named_volumes:
+    for fetch in target.fetches:
+        holder = observed.vms.get(fetch.name)
+        if holder is not None and fetch.mount.volume in holder.spec.named_volumes:
             first.append(fetch)
-            if not vm.spec.is_app_vm:
-                stop(vm)
-    used = {name for spec in wanted.values() for name in spec.named_volumes}
+            if not holder.spec.is_app_vm:
+                stop(holder)
+    used = named_volumes_of(wanted.values())
     for vm in early:
         first += retire(vm, has_successor=not used.isdisjoint(vm.spec.named_volumes))
         del vms[vm.spec.name]
-    for name in (vm.spec.name for vm in touched if vm not in early):
-        if (vm := vms[name]).spec.is_app_vm:
+    staying = [vm.spec.name for vm in touched if vm not in early]
+    for name in staying:
+        vm = vms[name]
+        if vm.spec.is_app_vm:
             first += detach_volumes(vm, containers.early_volumes, is_required=True)
             spec = _without_volumes(vm.spec, containers.early_volumes)
             vms[name] = dataclasses.replace(vm, record=replace(vm.record, spec=spec))
@@ -162,14 +210,23 @@ def _make_way(containers: ContainerPlanner, early: Sequence[ObservedVm], first: 
     return dataclasses.replace(observed, vms=vms)
 
 
+def _must_stop_first(vm: ObservedVm, containers: ContainerPlanner, early: Sequence[ObservedVm]) -> bool:
+    """Whether a VM or container must not run during the plan's first steps."""
+    if vm.spec.runs_in:
+        return vm in early or bool(containers.why_stopped(vm))
+    loses_volume = bool(_lost_shared_volume(vm, containers.target, containers.observed))
+    return containers.must_go_first(vm) or loses_volume or _has_transfer(vm, containers.target)
+
+
 def _is_done(vm: ObservedVm) -> bool:
     return vm.is_finished and not (vm.spec.runs_in and vm.is_idle)
 
 
 def _cut_off_clients(target: Target, observed: Observed) -> Iterator[Problem]:
     for vm in observed.members():
-        is_kept = service_of(vm.spec) in target.untouched and not vm.spec.runs_in
-        if is_kept and (volume := _lost_shared_volume(vm, target, observed)):
+        if service_of(vm.spec) not in target.untouched or vm.spec.runs_in:
+            continue
+        if volume := _lost_shared_volume(vm, target, observed):
             message = f"{vm.spec.name} is not being deployed, but would lose the shared volume {volume}"
             yield Problem(message, f"deploy it too, or delete it: formation vm delete {vm.spec.name}")
 
@@ -180,12 +237,13 @@ def _data_of(spec: VmSpec) -> list[str]:
 
 def plan_removal(observed: Observed) -> Plan:
     """Plan the removal of an app's routes, VMs and networks. A service goes after those that depend on it."""
-    vms, plans = removal_order(observed.members()), list[ServicePlan]()
+    vms = removal_order(observed.members())
+    plans: list[ServicePlan] = []
     for name in dict.fromkeys(service_of(vm.spec) for vm in vms):
         own = [vm for vm in vms if service_of(vm.spec) == name]
         targets = {target_of(vm.spec) for vm in own}
-        users = {service_of(vm.spec) for vm in vms if any(each.name in targets for each in vm.spec.depends_on)}
-        steps = tuple(step for vm in own for step in retire(vm, stops_first=True))
+        users = {service_of(vm.spec) for vm in vms if targets.intersection(dependency_names(vm.spec))}
+        steps = tuple(_retire_all(own, stops_first=True))
         after = frozenset(users & {plan.name for plan in plans})
         plans.append(ServicePlan(name=name, action=Action.REMOVE, steps=steps, after=after))
     nothing = Target(services=())
@@ -193,7 +251,7 @@ def plan_removal(observed: Observed) -> Plan:
         first=tuple(_removed_routes(nothing, observed)),
         services=tuple(plans),
         last=tuple(_leftovers(nothing, observed)),
-        losses=tuple(loss for vm in vms for loss in lost_with(vm)),
+        losses=tuple(lost_with_all(vms)),
     )
 
 
@@ -217,7 +275,7 @@ def removal_order(vms: Sequence[ObservedVm]) -> list[ObservedVm]:
             return
         seen.add(vm.spec.name)
         for other in vms:
-            if any(each.name == target_of(vm.spec) for each in other.spec.depends_on):
+            if target_of(vm.spec) in dependency_names(other.spec):
                 visit(other)
         ordered.append(vm)
 
@@ -238,19 +296,21 @@ def _is_surplus(vm: ObservedVm, wanted: Mapping[str, VmSpec], target: Target) ->
 
 def _is_in_the_way(vm: ObservedVm, wanted: Mapping[str, VmSpec]) -> bool:
     """Whether a surplus VM has a name, a volume or a port that another VM is to get."""
-    ports, volumes = fixed_ports(vm.spec), set(vm.spec.named_volumes)
-    return vm.spec.name in wanted or any(
-        ports & fixed_ports(spec) or volumes & set(spec.named_volumes) for spec in wanted.values()
-    )
+    if vm.spec.name in wanted or fixed_ports(vm.spec) & fixed_ports_of(wanted.values()):
+        return True
+    return not named_volumes_of(wanted.values()).isdisjoint(vm.spec.named_volumes)
 
 
 def _give_up_volumes(vm: ObservedVm, wanted: Mapping[str, VmSpec], steps: list[Step]) -> ObservedVm:
     """Add the steps that free the VM's volumes for other services, and return the VM as it is afterwards."""
     spec = vm.spec
-    claimed = {name for other in wanted.values() if other.name != spec.name for name in other.named_volumes}
-    if not (moving := [name for name in spec.named_volumes if name in claimed]):
+    claimed = named_volumes_of(other for other in wanted.values() if other.name != spec.name)
+    moving = [name for name in spec.named_volumes if name in claimed]
+    if not moving:
         return vm
-    steps += [StopVm(spec.name), *([TakePoint(spec.name)] if vm.has_copies else [])]
+    steps.append(StopVm(spec.name))
+    if vm.has_copies:
+        steps.append(TakePoint(spec.name))
     steps += [ChangeVm(spec.name, VolumeDetached(name=name)) for name in moving]
     return _stopped(vm, _without_volumes(spec, moving))
 
@@ -273,9 +333,9 @@ def _lost_shared_volume(vm: ObservedVm, target: Target, observed: Observed) -> s
 
     The VM must then stop first: its last writes need the server, and its mount would never find another one.
     """
-    served = {(service.spec.name, name) for service in target.services for name in service.spec.named_volumes}
-    for mount in vm.spec.guest.shared if vm.spec.guest else ():
-        if (mount.server, mount.volume) not in served or mount.server not in observed.vms:
+    for mount in shared_mounts(vm.spec):
+        servers = [service.spec for service in target.services if service.spec.name == mount.server]
+        if mount.volume not in named_volumes_of(servers) or mount.server not in observed.vms:
             return mount.volume
     return ""
 
@@ -283,53 +343,16 @@ def _lost_shared_volume(vm: ObservedVm, target: Target, observed: Observed) -> s
 def _has_transfer(vm: ObservedVm, target: Target) -> bool:
     """Whether files are about to change in a shared volume of the VM, which must neither write meanwhile nor miss them."""
     volumes = {each.mount.volume for each in target.sends} | {each.mount.volume for each in target.fetches}
-    return any(mount.volume in volumes for mount in (vm.spec.guest.shared if vm.spec.guest else ()))
-
-
-def _in_order(
-    services: Sequence[ServiceRelease], observed: Observed, *, is_revert: bool
-) -> Iterator[tuple[ServiceRelease, frozenset[str]]]:
-    """Yield each service with those that go before it: its dependencies, and if possible the holders of its ports."""
-    by_target = {target_of(service.spec): service.name for service in services}
-    after = {
-        service.name: {by_target[each.name] for each in service.spec.depends_on if each.name in by_target}
-        for service in services
-    }
-    if is_revert:
-        # A service cannot boot before its dependencies, so those that are down, or that it runs in, still go first.
-        down = {name for name in after if not _is_up(observed.members(name))}
-        owners = {name for service in services for name in (service.spec.runs_in, *namespace_owners(service.spec))}
-        down |= {service.name for service in services if service.spec.name in owners}
-        edges = [(name, other) for name, others in after.items() for other in others]
-        after = {name: others & down for name, others in after.items()}
-        for user, needed in edges:
-            if needed not in down and needed not in reachable([user], after):
-                after[needed].add(user)
-    for service in services:
-        for other in services:
-            leaving = {port for vm in observed.members(other.name) for port in fixed_ports(vm.spec)} - fixed_ports(other.spec)
-            if leaving & fixed_ports(service.spec) and service.name not in reachable([other.name], after):
-                after[service.name].add(other.name)
-    waiting, done = list(services), set[str]()
-    while waiting:
-        # The Compose loader rejects cycles. In a release from elsewhere, the list's order decides.
-        service = next((each for each in waiting if after[each.name] <= done), waiting[0])
-        yield service, frozenset(after[service.name] & done)
-        waiting.remove(service)
-        done.add(service.name)
-
-
-def _is_up(vms: Sequence[ObservedVm]) -> bool:
-    return any(vm.is_finished or vm.is_up for vm in vms if not vm.spec.stands_in_for)
+    return any(mount.volume in volumes for mount in shared_mounts(vm.spec))
 
 
 def _removed_routes(target: Target, observed: Observed) -> Iterator[Step]:
     """Release the routes of earlier releases that the target lacks. Routes that were published by hand stay."""
-    kept = {route.key for service in target.services for route in service.routes}
-    earlier = [service for release in observed.releases for service in release.services]
-    kept |= {route.key for service in earlier if service.name in target.untouched for route in service.routes}
+    earlier = observed.released_services
+    untouched = [service for service in earlier if service.name in target.untouched]
+    kept = route_keys_of([*target.services, *untouched])
     targets = own_targets(observed)
-    for key in sorted({route.key for service in earlier for route in service.routes} - kept):
+    for key in sorted(route_keys_of(earlier) - kept):
         found = observed.routes.get(key)
         if found is not None and found.is_own and found.to is not None and found.to.target in targets:
             yield SetRoute(key, None)
@@ -338,50 +361,10 @@ def _removed_routes(target: Target, observed: Observed) -> Iterator[Step]:
 def _leftovers(target: Target, observed: Observed) -> Iterator[Step]:
     """Remove the aliases of services that no longer have replicas, and the app's networks that nothing uses."""
     staying = [vm.spec for vm in observed.members() if service_of(vm.spec) in target.untouched]
-    staying += [service.spec for service in target.services if service.name not in target.untouched]
+    staying += specs_of(target.active_services)
     gone = own_targets(observed) - {spec.scaling.service for spec in staying if spec.scaling}
     for network, aliases in observed.networks.items():
         yield from (SetAliases(network, name, (), is_service=True) for name in aliases if name in gone)
-    members = observed.members()
-    staying += [vm.spec for vm in observed.vms.values() if vm not in members]
-    used = {*target.networks, *(name for spec in staying for name in spec.networks)}
+    staying += [vm.spec for vm in observed.non_members()]
+    used = {*target.networks, *networks_of(staying)}
     yield from (RemoveNetwork(name) for name in sorted(own_networks(observed) - used))
-
-
-def _adopt(target: Target, observed: Observed) -> tuple[list[AdoptVolumes], Target, Observed]:
-    """Return the steps that take VMs over, and the target and the account as they are afterwards.
-
-    `backup restore` makes such a VM from one of the app's services. It is in no app, has a service's name, and has only
-    volumes of that service, with the same names and paths. A shared volume comes from the first VM that can write to it.
-    """
-    steps, volumes = list[AdoptVolumes](), dict[str, ObservedVolume]()
-    restored = [
-        (service.spec, vm)
-        for service in target.services
-        if (vm := observed.vms.get(service.spec.name))
-        and service.name not in target.untouched
-        and _is_restored(vm, service.spec)
-    ]
-    written = {each.name for _, vm in restored for each in vm.spec.volumes if not each.is_read_only}
-    for spec, vm in restored:
-        own = (each for each in vm.spec.volumes if each.name not in vm.spec.named_volumes)
-        taken = {*observed.volumes, *volumes}
-        duplicates = tuple(each.name for each in own if each.name in taken or (each.is_read_only and each.name in written))
-        shared = {name for each in target.services if each.spec is not spec for name in mounted_volumes(each.spec)}
-        if (shared & mounted_volumes(spec)).issuperset(duplicates):
-            steps.append(AdoptVolumes(spec.name, vm.record.vm_id, duplicates))
-            for each in (each for each in vm.spec.volumes if each.name not in duplicates):
-                is_up = vm.phase is not VmPhase.UNKNOWN
-                volumes[each.name] = ObservedVolume(size_gib=each.size_gib, node_id=vm.node_id, node=vm.node, is_node_up=is_up)
-    others = {name: vm for name, vm in observed.vms.items() if all(each.name != name for each in steps)}
-    after = dataclasses.replace(observed, vms=others, volumes={**observed.volumes, **volumes})
-    return steps, dataclasses.replace(target, adopted=target.adopted.union(volumes)), after
-
-
-def _is_restored(vm: ObservedVm, service: VmSpec) -> bool:
-    if vm.spec.app or vm.spec.snapshots or not vm.node_id or not vm.spec.volumes:
-        return False
-    places = {(each.name, each.path) for each in service.volumes}
-    if service.runs_in and service.guest:
-        places = {(each.volume, path) for each in service.guest.shared for path in (each.path, hidden_path(each.volume))}
-    return all((each.name, each.path) in places for each in vm.spec.volumes)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from itertools import chain
 
 from formation.apps.planning.observed import target_of
 from formation.compose.definition import AppDefinition
@@ -35,11 +36,15 @@ def unreachable_services(app: AppDefinition, services: Sequence[ServiceRelease])
 
 def _is_used(service: ServiceRelease, app: AppDefinition) -> bool:
     """Whether another service depends on this one, or names it in a variable."""
-    others = [other for other in app.services if other.name != service.name]
-    if any(each.name == target_of(service.spec) for other in others for each in other.fields.get("depends_on", ())):
-        return True
-    names = {name for aliases in service.aliases.values() for name in aliases}
-    return any(names.intersection(re.split(r"[^\w.-]+", value)) for other in others for value in other.private.env.values())
+    aliases = set(chain.from_iterable(service.aliases.values()))
+    for other in app.services:
+        if other.name == service.name:
+            continue
+        if any(each.name == target_of(service.spec) for each in other.fields.get("depends_on", ())):
+            return True
+        if any(aliases.intersection(re.split(r"[^\w.-]+", value)) for value in other.private.env.values()):
+            return True
+    return False
 
 
 def _is_published(service: ServiceRelease) -> bool:

@@ -15,7 +15,7 @@ from formation.client.vm_request import request_event, request_of
 from formation.client.vms.growing_disks import UNSTATED_DISK_GIB
 from formation.compose.definition import ServiceDefinition
 from formation.compose.names import anonymous_volume_name
-from formation.core.app import MountKind, ServiceRelease
+from formation.core.app import BindMount, MountKind, ServiceRelease
 from formation.core.errors import UsageError
 from formation.core.event import VmRequested, VmSubmitted
 from formation.core.health import DOCKER_TIMEOUT_S_DEFAULT, TIMEOUT_S_DEFAULT, HealthCheck
@@ -59,17 +59,13 @@ def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRe
     exposed = [(int(port), str(transport)) for port, transport in image.get("expose") or ()]
     published = tuple(fields.get("publish", ()))
     if service.publishes_exposed_ports:
-        numbers = {(port.guest_port, port.transport) for port in published}
-        if service.container and service.container.lan and service.container.lan.links:
-            numbers |= {(port, "udp") for port in BROADCAST_PORTS}
-        same = (PortMap(port, kind, port) for port, kind in exposed if (port, kind) not in numbers)  # type: ignore[arg-type]
-        room = max(0, PUBLISH_COUNT_MAX - len(published) - len(fields.get("local_ports", ())))
-        published = (*(replace(port, host_port=port.host_port or port.guest_port) for port in published), *islice(same, room))
+        published = _with_exposed_ports(service, published, exposed)
+    all_exposed = list(dict.fromkeys((*map(tuple, fields.get("expose", ())), *exposed)))
     added = tuple(_image_volumes(service, image.get("volumes") or (), resolved.mounts))
     fields |= {
         "image_name": service.image or service.name,
         "publish": published,
-        "expose": tuple(sorted(list(dict.fromkeys((*map(tuple, fields.get("expose", ())), *exposed)))[:PUBLISH_COUNT_MAX])),
+        "expose": tuple(sorted(all_exposed[:PUBLISH_COUNT_MAX])),
         "volumes": (*fields.get("volumes", ()), *added),
         "named_volumes": (*fields.get("named_volumes", ()), *(volume.name for volume in added)),
         "secrets": resolved.secrets,
@@ -99,6 +95,7 @@ def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRe
         check_vm_spec(replicas_of(spec)[-1])
     except UsageError as exc:
         raise UsageError(f"{service.location}: service {service.name}: {exc.message}", hint=exc.hint) from exc
+    other_base_images = {name: each for name, each in resolved.base_images.items() if name in (spec.other_images or ())}
     return ServiceRelease(
         name=service.name,
         spec=replace(spec, **moved),
@@ -108,15 +105,29 @@ def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRe
         node_ports=service.node_ports or msgspec.UNSET,
         source=resolved.source,
         base_image=resolved.base_images.get(architecture_of(spec), ""),
-        other_base_images={name: each for name, each in resolved.base_images.items() if name in (spec.other_images or ())}
-        or UNSET,
+        other_base_images=other_base_images or UNSET,
         copied=resolved.copied,
         may_start_first=service.may_start_first,
-        bind_mounts=tuple(
-            replace(each, digest=resolved.copies_digest) if each.kind in (MountKind.CONFIGURATION, MountKind.COPY) else each
-            for each in service.bind_mounts
-        ),
+        bind_mounts=tuple(_with_digest(mount, resolved.copies_digest) for mount in service.bind_mounts),
     )
+
+
+def _with_exposed_ports(
+    service: ServiceDefinition, published: Sequence[PortMap], exposed: Sequence[tuple[int, str]]
+) -> tuple[PortMap, ...]:
+    """Return the published ports, and as many of the image's exposed ones as fit. A host port defaults to the guest's."""
+    numbers = {(port.guest_port, port.transport) for port in published}
+    if service.container and service.container.lan and service.container.lan.links:
+        numbers |= {(port, "udp") for port in BROADCAST_PORTS}
+    stated = [replace(port, host_port=port.host_port or port.guest_port) for port in published]
+    added = (PortMap(port, kind, port) for port, kind in exposed if (port, kind) not in numbers)  # type: ignore[arg-type]
+    free_count = max(0, PUBLISH_COUNT_MAX - len(published) - len(service.fields.get("local_ports", ())))
+    return (*stated, *islice(added, free_count))
+
+
+def _with_digest(mount: BindMount, copies_digest: str) -> BindMount:
+    is_copied = mount.kind in (MountKind.CONFIGURATION, MountKind.COPY)
+    return replace(mount, digest=copies_digest) if is_copied else mount
 
 
 def is_grouped(service: ServiceDefinition) -> bool:
@@ -165,7 +176,8 @@ def _image_volumes(service: ServiceDefinition, paths: Sequence[str], copied: Seq
     for path in sorted({path.rstrip("/") for path in paths} - {""}):
         if not needs_volume(path, covered):
             continue
-        if (count := count + 1) > VOLUME_COUNT_MAX and service.container is None:
+        count += 1
+        if count > VOLUME_COUNT_MAX and service.container is None:
             raise UsageError(
                 f"{service.location}: service {service.name} needs more than {VOLUME_COUNT_MAX} volumes with {path}",
                 hint="mount one volume at a common parent directory, or a tmpfs where the data need not last",

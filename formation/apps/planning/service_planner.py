@@ -10,13 +10,20 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
 from formation.apps.planning import changes
+from formation.apps.planning.contents import (
+    container_volumes_of,
+    copied_mounts,
+    dependency_names,
+    shared_mounts,
+    unnamed_volumes,
+)
 from formation.apps.planning.grouping import namespace_owners
-from formation.apps.planning.observed import Observed, ObservedVm, target_of
+from formation.apps.planning.observed import Observed, ObservedRoute, ObservedVm, target_of
 from formation.apps.planning.steps import (
     Action,
     AttachVolume,
@@ -37,14 +44,14 @@ from formation.apps.planning.steps import (
     TakePoint,
     Target,
 )
-from formation.core.app import ServiceRelease, is_file_server
+from formation.core.app import Route, ServiceRelease, is_file_server
 from formation.core.event import NetworkDetached, VmFailoverSet, VmScaled, VmSleepSet
 from formation.core.event.volumes import VolumeDetached
 from formation.core.failover import policy_of, runs_when_cut_off
 from formation.core.model.ingress import Publication, choose_private, choose_redirect
 from formation.core.model.restriction import permits
-from formation.core.model.workload.guest import GuestOptions
-from formation.core.spec import FAILOVER_S_DEFAULT, Desired, PortMap, VmPhase, VmSpec, WhenCutOff
+from formation.core.model.workload.guest import SharedMount
+from formation.core.spec import FAILOVER_S_DEFAULT, Desired, PortMap, VmPhase, VmSpec, VolumeSpec, WhenCutOff
 from formation.core.spec.architectures import images_of, running_architecture
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.definition import replicas_of
@@ -66,7 +73,9 @@ class ServicePlanner:
         self.problems: list[Problem] = []
         self.losses: list[str] = []
         self.notes: list[str] = []
-        self._service, self._target, self._observed = service, target, observed
+        self._service = service
+        self._target = target
+        self._observed = observed
         self._restart_reason = restart_reason
         self._restarts_with = [name for name in target.restarts_with.get(service.name, ()) if name in updated]
         owners = namespace_owners(service.spec)
@@ -74,10 +83,7 @@ class ServicePlanner:
         members = observed.members(service.name)
         self._vms = {vm.spec.name: vm for vm in members if not vm.spec.stands_in_for}
         self._stand_ins = [vm for vm in members if vm.spec.stands_in_for]
-        self._specs = [
-            self._with_default_policy(self._with_real_sizes(self._with_added_mounts(spec)))
-            for spec in replicas_of(service.spec)
-        ]
+        self._specs = [self._completed(spec) for spec in replicas_of(service.spec)]
         self._early: list[Step] = []
         """What needs no restart, and the new version may depend on."""
         self._main: list[Step] = []
@@ -98,7 +104,8 @@ class ServicePlanner:
         for spec in self._specs:
             if spec.name not in self._vms:
                 self._actions.add(Action.CHANGE if self._vms else Action.CREATE)
-                self._changes += ["replicas"] if self._vms else []
+                if self._vms:
+                    self._changes.append("replicas")
                 self._create(spec)
         if (scaling := self._specs[0].scaling) is not None:
             running_count = sum(vm.phase is VmPhase.RUNNING for vm, _ in existing)
@@ -107,14 +114,10 @@ class ServicePlanner:
                 self._main.append(AwaitReplicas(self._specs[0]))
         self._plan_names()
         self._plan_stand_in()
-        name = target_of(self._specs[0])
-        if any(each.name == name for service in self._target.services for each in service.spec.depends_on):
-            self._main = [
-                dataclasses.replace(step, is_needed=True) if isinstance(step, AwaitVm) else step for step in self._main
-            ]
+        if self._is_dependency():
+            self._main = [_as_needed(step) for step in self._main]
         if self._service.name in self._target.stopped and not any(_runs(vm) for vm in self._vms.values()):
-            self._main = [each for step in self._main for each in _without_start(step)]
-            self._actions -= {Action.START, Action.WAIT}
+            self._keep_stopped()
         if self._target.started and Action.CREATE in self._actions:
             # A first release has no earlier data to save.
             self._main = [step for step in self._main if not isinstance(step, TakePoint)]
@@ -127,13 +130,28 @@ class ServicePlanner:
             why=self._why,
         )
 
+    def _is_dependency(self) -> bool:
+        """Whether a service of the target depends on this one."""
+        name = target_of(self._specs[0])
+        return any(name in dependency_names(service.spec) for service in self._target.services)
+
+    def _keep_stopped(self) -> None:
+        steps: list[Step] = []
+        for step in self._main:
+            steps += _without_start(step)
+        self._main = steps
+        self._actions -= {Action.START, Action.WAIT}
+
+    def _completed(self, spec: VmSpec) -> VmSpec:
+        """Return a spec with the mounts, sizes and policy that follow from what exists."""
+        return self._with_default_policy(self._with_real_sizes(self._with_added_mounts(spec)))
+
     def _with_added_mounts(self, spec: VmSpec) -> VmSpec:
         """A container keeps a volume that its owner has added by hand, as a VM does."""
         vm = self._vms.get(spec.name)
         if vm is None or not (spec.runs_in and spec.guest and vm.spec.guest):
             return spec
-        outer = self._observed.enclosing(vm).spec
-        added = {each.name for each in outer.volumes}.difference(outer.named_volumes)
+        added = unnamed_volumes(self._observed.enclosing(vm).spec)
         mounts = (*spec.guest.shared, *(each for each in vm.spec.guest.shared if each.volume in added))
         return replace(spec, guest=replace(spec.guest, shared=mounts))
 
@@ -153,7 +171,8 @@ class ServicePlanner:
         """A service without data keeps running when cut off. A VM that has a policy keeps it, unless the file had set it."""
         if spec.when_cut_off is not None or not runs_when_cut_off(spec):
             return spec
-        vm, applied = self._vms.get(spec.name), self._observed.applied.services if self._observed.applied else ()
+        vm = self._vms.get(spec.name)
+        applied = self._observed.applied.services if self._observed.applied else ()
         was_chosen = any(each.name == self._service.name and each.spec.when_cut_off is not None for each in applied)
         if vm is not None and vm.spec.job is not None:
             # The VM is still a job when its policy would change.
@@ -164,15 +183,18 @@ class ServicePlanner:
 
     def _create(self, spec: VmSpec) -> None:
         self._created.add(spec.name)
-        sends, has_succeeded = self._sends(spec), self._service.name in self._target.succeeded
-        self._main += [] if has_succeeded else self._points_before_job(spec)
+        sends = self._sends(spec)
+        has_succeeded = self._service.name in self._target.succeeded
+        if not has_succeeded:
+            self._main += self._points_before_job(spec)
         if spec.runs_in:
             self._main += [*self._points_of_container(spec), *sends]
             sends = []
         self._main.append(CreateVm(spec, has_succeeded, is_stopped=bool(sends)))
         if spec.scaling is None:
             self._main += [SetAliases(network, spec.name, names) for network, names in self._service.aliases.items() if names]
-            self._main += [*sends, StartVm(spec.name)] if sends else []
+            if sends:
+                self._main += [*sends, StartVm(spec.name)]
             self._main.append(AwaitVm(spec, must_serve=any(vm.is_serving for vm in self._vms.values())))
 
     def _sends(self, spec: VmSpec) -> list[SendData]:
@@ -198,7 +220,8 @@ class ServicePlanner:
             self._plan_app_vm(vm, spec)
             return
         detached, attached = changes.volume_changes(vm.spec, spec)
-        self._changes += [*redefined, *(f"detaches volume {each.name} from {seen_at(vm.spec, each)}" for each in detached)]
+        self._changes += redefined
+        self._changes += [f"detaches volume {each.name} from {seen_at(vm.spec, each)}" for each in detached]
         self._changes += [f"mounts volume {each.name} at {seen_at(spec, each)}" for each in attached]
         sends = self._sends(spec)
         if redefined and not (is_recreated or spec.job or changes.needs_restart(vm.spec, spec)):
@@ -206,7 +229,8 @@ class ServicePlanner:
             self._early.append(RedefineVm(spec, has_trial=vm.is_on_trial, has_fresh_root=False))
             redefined = []
         elif is_recreated and not redefined:
-            self._changes += (redefined := ["a fresh root disk"])
+            redefined = ["a fresh root disk"]
+            self._changes += redefined
         has_fresh_root = self._service.name not in self._target.kept_roots
         if redefined and has_fresh_root and vm.spec.snapshots and not spec.runs_in:
             self.problems.append(
@@ -221,7 +245,8 @@ class ServicePlanner:
         self._actions.add(Action.UPDATE)
         self._updated.append(vm)
         steps: list[Step] = [*self._points_before_job(spec)]
-        steps += [StopVm(spec.name)] if detached or attached or sends else []
+        if detached or attached or sends:
+            steps.append(StopVm(spec.name))
         steps += [TakePoint(spec.name)] if vm.has_copies else self._points_of_container(spec)
         steps += [ChangeVm(spec.name, VolumeDetached(name=volume.name)) for volume in detached]
         steps += [AttachVolume(spec.name, volume) for volume in attached]
@@ -231,14 +256,19 @@ class ServicePlanner:
             has_trial = has_worked and spec.job is None and not (vm.is_standby or vm.is_finished)
             steps.append(RedefineVm(spec, has_trial=has_trial, has_fresh_root=has_fresh_root))
         steps += [*sends, StartVm(spec.name)]
-        self._main += steps if vm.is_standby else [*steps, AwaitVm(spec, must_serve=vm.is_serving and bool(spec.scaling))]
+        if not vm.is_standby:
+            steps.append(AwaitVm(spec, must_serve=vm.is_serving and bool(spec.scaling)))
+        self._main += steps
 
     def _plan_app_vm(self, vm: ObservedVm, spec: VmSpec) -> None:
         """Its root disk has the containers' files, so it is never a fresh one. `containers` plans when volumes leave."""
         detached, attached = changes.volume_changes(vm.spec, spec)
-        redefined, steps = changes.definition_changes(vm.spec, spec), list[Step]()
-        for text in (*redefined, *(f"detaches volume {each.name}" for each in detached)):
+        redefined = changes.definition_changes(vm.spec, spec)
+        steps: list[Step] = []
+        for text in redefined:
             self._note_change(text)
+        for volume in detached:
+            self._note_change(f"detaches volume {volume.name}")
         if changes.needs_restart(vm.spec, spec):
             self._actions.add(Action.UPDATE)
             self._updated.append(vm)
@@ -255,7 +285,8 @@ class ServicePlanner:
 
     def _why_replaced(self, vm: ObservedVm, spec: VmSpec) -> str:
         """Return why the VM must make way for a new one. If its data prevents that, record the problem instead."""
-        name, kept = spec.name, [volume for volume in vm.spec.named_volumes if volume in spec.named_volumes]
+        name = spec.name
+        kept = [volume for volume in vm.spec.named_volumes if volume in spec.named_volumes]
         if self._service.name in self._target.succeeded and vm.needs_start and not vm.has_completed:
             return "an interruption has left its success unrecorded"
         if spec.runs_in:
@@ -267,13 +298,15 @@ class ServicePlanner:
             hint = f"{wait}start that node, or start the VM from its copy: formation vm recover {name}"
             self.problems.append(Problem(f"{name} and its data are on {vm.node}, which is unreachable", hint))
             return ""
-        if (architecture := running_architecture(vm.spec)) not in images_of(spec):
+        architecture = running_architecture(vm.spec)
+        if architecture not in images_of(spec):
             if not (kept and vm.node_id):
                 return f"it no longer has an image for linux/{architecture}"
             hint = f"use an image for linux/{architecture}, or move the data to a new volume"
             self.problems.append(Problem(f"{name} has data from linux/{architecture}, and its new image is not for that", hint))
             return ""
-        if vm.node_id and (why := self._why_not_on(vm, spec)):
+        why = self._why_not_on(vm, spec) if vm.node_id else ""
+        if why:
             if not kept:
                 return why
             lift = f"formation vm update {name} --anywhere, then " if vm.spec.only_on else ""
@@ -326,7 +359,9 @@ class ServicePlanner:
             state = "it has failed" if vm.phase is VmPhase.FAILED else f"it is {vm.phase}"
             state = "it was left in maintenance" if vm.spec.is_in_maintenance else state
             self._why = "it has not succeeded" if spec.job and not is_scheduled else state
-            self._main += [*self._points_before_job(spec), StartVm(spec.name), *([] if is_idle else [AwaitVm(spec)])]
+            self._main += [*self._points_before_job(spec), StartVm(spec.name)]
+            if not is_idle:
+                self._main.append(AwaitVm(spec))
         elif (self._restarts_with or vm.retries_first_boot) and not (is_idle or spec.job):
             self._actions.add(Action.START)
             self._why = f"it restarts after an update of {self._restarts_with[0]}" if self._restarts_with else vm.reason
@@ -357,7 +392,8 @@ class ServicePlanner:
 
     def _plan_names(self) -> None:
         spec = self._specs[0]
-        name, is_service = target_of(spec), spec.scaling is not None
+        name = target_of(spec)
+        is_service = spec.scaling is not None
         if is_service or name not in self._created:
             key = name if is_service else self._vms[name].record.vm_id
             for network in dict.fromkeys((*self._service.aliases, *self._observed.networks)):
@@ -366,52 +402,47 @@ class ServicePlanner:
                     self._note_change("aliases")
                     (self._early if names else self._late).append(SetAliases(network, name, names, is_service))
         for route in self._service.routes:
-            to = Publication(target=name, port=route.port, tls_port=route.tls_port, tells_client=route.has_proxy_protocol)
             found = self._observed.routes.get(route.key)
-            before = found.to if found else None
-            asked = route.redirects if isinstance(route.redirects, bool) else None
-            redirects = choose_redirect(route.key, to, asked=asked, before=before) and not self._observed.nodes_without_sizing
-            is_private = choose_private(asked=route.is_private if isinstance(route.is_private, bool) else None, before=before)
-            to = dataclasses.replace(to, redirects=redirects, is_private=is_private)
+            to = self._publication(route, found)
             if found is None or found.to != to:
                 self._note_change(f"route {route.key}")
                 # A new VM counts as serving only once the port of its route is open, so the route comes first.
                 (self._late if self._vms or found else self._early).insert(0, SetRoute(route.key, to))
 
+    def _publication(self, route: Route, found: ObservedRoute | None) -> Publication:
+        """Return where a route is to lead. The options that the file does not set depend on the existing route."""
+        name = target_of(self._specs[0])
+        to = Publication(target=name, port=route.port, tls_port=route.tls_port, tells_client=route.has_proxy_protocol)
+        before = found.to if found else None
+        asked = route.redirects if isinstance(route.redirects, bool) else None
+        redirects = choose_redirect(route.key, to, asked=asked, before=before) and not self._observed.nodes_without_sizing
+        is_private = choose_private(asked=route.is_private if isinstance(route.is_private, bool) else None, before=before)
+        return dataclasses.replace(to, redirects=redirects, is_private=is_private)
+
     def _plan_stand_in(self) -> None:
         """Choose the strategy, and wrap the steps in the life of a stand-in. Stand-ins of an interrupted update are used up."""
-        spec, leftovers = self._specs[0], list(self._stand_ins)
-        self.losses += [loss for vm in leftovers for loss in lost_with(vm)]
+        leftovers = list(self._stand_ins)
+        self.losses += lost_with_all(leftovers)
         if leftovers and self._why_other_data():
             self._note_change("removes a left-over stand-in")
             self._early[:0] = [DeleteVm(vm.spec.name) for vm in leftovers]
-            # Version 0.2.0 let a stand-in write to its root disk in place of the volume of a copied path.
-            kept = {volume.path for vm in self._vms.values() for volume in vm.spec.volumes}
-            self.losses += [
-                f"what the stand-in {vm.spec.name} has written to {mount.path} (save it with formation vm cp)"
-                for vm in leftovers
-                for mount in (vm.spec.guest.copied if vm.spec.guest else ())
-                if not mount.is_read_only and mount.path in kept
-            ]
+            self.losses += self._lost_writes(leftovers)
             leftovers = []
-        up_count = sum(vm.is_up for vm in self._vms.values())
         # A worker may never open the port that its image exposes, and then never counts as serving.
         must_serve = any(vm.is_serving for vm in (*self._vms.values(), *leftovers))
         if self._updated:
-            why = self._why_no_stand_in(is_up=up_count > 0 or must_serve)
-            self._strategy = "rolling" if up_count > 1 else "restart" if why else "start-first"
-            ports = ", ".join(sorted(changes.fixed_ports(spec)))
-            closed = f"port {ports} is closed while it restarts" if ports and self._strategy == "start-first" else ""
-            self._why = why if self._strategy == "restart" else closed
+            self._choose_strategy(must_serve=must_serve)
         before: list[Step] = []
         if self._strategy == "start-first":
-            wanted = self._stand_in(spec)
+            wanted = self._stand_in(self._specs[0])
             usable = [vm for vm in leftovers if _can_stand_in(vm, wanted)][:1]
             # One that serves may be all that does, so it stays until the end.
             useless = [vm for vm in leftovers if vm not in usable and not vm.is_serving]
             leftovers = [vm for vm in leftovers if vm not in usable and vm not in useless]
             wanted = replace(wanted, name=usable[0].spec.name if usable else self._stand_in_name(wanted, useless))
-            before = [*(DeleteVm(vm.spec.name) for vm in useless), *([] if usable else [CreateVm(wanted)])]
+            before += [DeleteVm(vm.spec.name) for vm in useless]
+            if not usable:
+                before.append(CreateVm(wanted))
             before.append(AwaitVm(wanted, must_serve=must_serve))
             # A route to another port must change while both versions run.
             if routes := [step for step in self._late if isinstance(step, SetRoute)]:
@@ -426,6 +457,30 @@ class ServicePlanner:
                 self._main = [AwaitVm(each, must_serve=True) for each in self._specs if each.name in names]
         self._main[:0] = before
         self._late += [DeleteVm(vm.spec.name) for vm in leftovers]
+
+    def _lost_writes(self, stand_ins: Sequence[ObservedVm]) -> Iterator[str]:
+        """Describe what stand-ins of version 0.2.0 wrote to their root disks in place of the volume of a copied path."""
+        kept: set[str] = set()
+        for vm in self._vms.values():
+            kept.update(volume.path for volume in vm.spec.volumes)
+        for vm in stand_ins:
+            for mount in copied_mounts(vm.spec):
+                if not mount.is_read_only and mount.path in kept:
+                    yield f"what the stand-in {vm.spec.name} has written to {mount.path} (save it with formation vm cp)"
+
+    def _choose_strategy(self, *, must_serve: bool) -> None:
+        up_count = sum(vm.is_up for vm in self._vms.values())
+        why = self._why_no_stand_in(is_up=up_count > 0 or must_serve)
+        if up_count > 1:
+            self._strategy = "rolling"
+            self._why = ""
+        elif why:
+            self._strategy = "restart"
+            self._why = why
+        else:
+            ports = ", ".join(sorted(changes.fixed_ports(self._specs[0])))
+            self._strategy = "start-first"
+            self._why = f"port {ports} is closed while it restarts" if ports else ""
 
     def _why_no_stand_in(self, *, is_up: bool) -> str:
         spec = self._specs[0]
@@ -459,24 +514,30 @@ class ServicePlanner:
         if self._service.name in self._target.kept_roots:
             return "it keeps its root disk"
         specs = [self._specs[0], *(vm.spec for vm in (*self._vms.values(), *self._stand_ins))]
-        guests = [spec.guest or GuestOptions() for spec in specs]
-        if volumes := [volume.name for spec in specs for volume in spec.volumes] or self._unshared_volumes(specs):
-            return f"its data is in volume {volumes[0]}"
+        volumes: list[VolumeSpec] = []
+        for spec in specs:
+            volumes += spec.volumes
+        if names := [volume.name for volume in volumes] or self._unshared_volumes(specs):
+            return f"its data is in volume {names[0]}"
         if any(spec.outside_paths for spec in specs):
             return "it writes to a shared directory"
-        if paths := [mount.path for guest in guests for mount in guest.copied if not mount.is_read_only]:
-            return f"it can write to {paths[0]}, which is mounted without :ro"
-        if len({frozenset(mount for mount in guest.shared if not mount.is_read_only) for guest in guests}) > 1:
+        for spec in specs:
+            for mount in copied_mounts(spec):
+                if not mount.is_read_only:
+                    return f"it can write to {mount.path}, which is mounted without :ro"
+        if len({frozenset(_writable_shared_mounts(spec)) for spec in specs}) > 1:
             return "its shared volumes change"
         return ""
 
     def _unshared_volumes(self, specs: Sequence[VmSpec]) -> list[str]:
         """Return the volumes that are about to get files, and those in which a container expects no second writer."""
         left_out = {self._service.name, *self._target.untouched}
-        shared = {name for each in self._target.services if each.name not in left_out for name in mounted_volumes(each.spec)}
-        guests = (spec.guest for spec in specs if spec.runs_in and spec.guest and spec.guest.writes_to_shared)
-        written = [each.volume for guest in guests for each in guest.shared if not each.is_read_only]
-        return [each.mount.volume for each in self._sends(specs[0])] + [name for name in written if name not in shared]
+        shared = container_volumes_of(each.spec for each in self._target.services if each.name not in left_out)
+        names = [each.mount.volume for each in self._sends(specs[0])]
+        for spec in specs:
+            if spec.runs_in and spec.guest and spec.guest.writes_to_shared:
+                names += [mount.volume for mount in _writable_shared_mounts(spec) if mount.volume not in shared]
+        return names
 
     def _stand_in(self, spec: VmSpec) -> VmSpec:
         return replace(
@@ -493,21 +554,35 @@ class ServicePlanner:
         )
 
     def _stand_in_name(self, spec: VmSpec, deleted: Sequence[ObservedVm]) -> str:
-        taken = {name for vm in self._observed.vms.values() if vm not in deleted for name in (vm.spec.name, target_of(vm.spec))}
-        taken |= {name for service in self._target.services for name in (service.spec.name, target_of(service.spec))}
-        stem, name = spec.stands_in_for, f"{spec.stands_in_for}-next"
+        others = [vm.spec for vm in self._observed.vms.values() if vm not in deleted]
+        others += [service.spec for service in self._target.services]
+        taken = {other.name for other in others} | {target_of(other) for other in others}
+        stem = spec.stands_in_for
+        name = f"{stem}-next"
         while name in taken or len(name) > 63:
             name = f"{stem[:51]}-{hashlib.sha256(name.encode()).hexdigest()[:6]}-next"
         return name
 
     def _points_before_job(self, spec: VmSpec) -> Iterator[Step]:
-        """A migration changes the data of the services that it depends on, also through others such as a connection pool."""
+        """Yield the points to take of a job's dependencies, whose data a migration changes.
+
+        That includes indirect dependencies, such as a database behind a connection pool.
+        """
+        if spec.job is None or spec.job.schedule:
+            return
         specs = {target_of(service.spec): service.spec for service in self._target.services}
-        names = [each.name for each in spec.depends_on] if spec.job is not None and not spec.job.schedule else []
+        names = dependency_names(spec)
+        # The list grows while it is read.
         for name in names:
-            names += [each.name for each in specs[name].depends_on if each.name not in names] if name in specs else []
-            if (vm := self._observed.vms.get(name)) is not None and not vm.spec.is_app_vm:
-                yield from [TakePoint(name)] if vm.has_copies else self._points_of_container(vm.spec)
+            if name in specs:
+                names += [other for other in dependency_names(specs[name]) if other not in names]
+            vm = self._observed.vms.get(name)
+            if vm is None or vm.spec.is_app_vm:
+                continue
+            if vm.has_copies:
+                yield TakePoint(name)
+            else:
+                yield from self._points_of_container(vm.spec)
 
     def _points_of_container(self, spec: VmSpec) -> list[Step]:
         """A release takes one point of the app VM, before the first container that could change its data."""
@@ -534,8 +609,25 @@ def retire(vm: ObservedVm, *, stops_first: bool = False, has_successor: bool = F
 def lost_with(vm: ObservedVm) -> list[str]:
     """Describe the data that is deleted with a VM. An app's VM has such data only if someone added it by hand."""
     spec = vm.spec
-    own = [f"volume {volume.name} of {spec.name}" for volume in spec.volumes if volume.name not in spec.named_volumes]
+    own = [f"volume {name} of {spec.name}" for name in unnamed_volumes(spec)]
     return [*own, *(f"snapshot {snapshot.name} of {spec.name}" for snapshot in spec.snapshots)]
+
+
+def lost_with_all(vms: Iterable[ObservedVm]) -> list[str]:
+    """Describe the data that is deleted with these VMs."""
+    losses = []
+    for vm in vms:
+        losses += lost_with(vm)
+    return losses
+
+
+def _writable_shared_mounts(spec: VmSpec) -> list[SharedMount]:
+    return [mount for mount in shared_mounts(spec) if not mount.is_read_only]
+
+
+def _as_needed(step: Step) -> Step:
+    """Return what a step becomes for a service that others depend on."""
+    return dataclasses.replace(step, is_needed=True) if isinstance(step, AwaitVm) else step
 
 
 def _runs(vm: ObservedVm) -> bool:

@@ -262,6 +262,11 @@ class Target:
     grouping_reasons: Mapping[str, str] = field(default_factory=dict)
     """Why a service is a container, or has its own VM."""
 
+    @property
+    def active_services(self) -> list[ServiceRelease]:
+        """The services that are to be deployed, which are all but the `untouched` ones."""
+        return [service for service in self.services if service.name not in self.untouched]
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServicePlan:
@@ -301,4 +306,7 @@ class Plan:
     @property
     def steps(self) -> tuple[Step, ...]:
         """All steps, in an order in which they can be applied."""
-        return (*self.first, *(step for service in self.services for step in service.steps), *self.last)
+        steps = list(self.first)
+        for service in self.services:
+            steps += service.steps
+        return (*steps, *self.last)

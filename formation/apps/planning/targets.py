@@ -9,6 +9,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from formation.apps.planning.changes import loses_backups
+from formation.apps.planning.contents import networks_of, specs_of, volumes_of
 from formation.apps.planning.grouping import as_container, with_borrowed_volumes
 from formation.apps.planning.observed import Observed, has_failed, service_of
 from formation.apps.planning.planner import missing_networks, own_networks, plan_release
@@ -16,7 +17,7 @@ from formation.apps.planning.sizes import with_usable_sizes
 from formation.apps.planning.steps import Action, DeleteVm, Plan, RedefineVm, SendData, Target
 from formation.client.trees.sealed_paths import seal_services
 from formation.compose.definition import AppDefinition
-from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease, volume_paths
+from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event.apps import AppReleased, release_event
@@ -48,15 +49,17 @@ def target_of_files(
         services = [replace(each, bind_mounts=UNSET, node_ports=UNSET) for each in services]
     if observed.nodes_without_app_vms:
         services = [replace(each, required_vm=UNSET) for each in services]
-    carried = [service for service in (current.services if current else ()) if service.name in untouched]
     external = {volume.name for volume in app.volumes if volume.is_external}
-    external |= {name for each in carried for name in volume_paths(each.spec) if current and name in current.external_volumes}
+    carried = []
+    if current:
+        carried = [service for service in current.services if service.name in untouched]
+        external |= volumes_of(specs_of(carried)).intersection(current.external_volumes)
     everything = (*services, *carried)
     return Target(
         services=everything,
-        volumes=_volumes_of(services, external),
+        volumes=_own_volume_sizes(services, external),
         external_volumes=tuple(sorted(external)),
-        networks=tuple(name for name in app.networks if any(name in service.spec.networks for service in everything)),
+        networks=_used_networks(app.networks, everything),
         untouched=frozenset(untouched),
         recreated=frozenset(recreated),
         restarts_with={service.name: service.restarts_with for service in app.services},
@@ -76,24 +79,27 @@ def _grouped(
     """Return the services with their containers and app VM, and the names of those that stay as they are."""
     base = next((each for each in services if each.spec.is_app_vm), None)
     if base is None or app.app_vm is None:
-        return list(services), {*app.inactive_services, *(each.name for each in current if each.spec.is_app_vm and app.app_vm)}
+        app_vms = {each.name for each in current if each.spec.is_app_vm and app.app_vm}
+        return list(services), {*app.inactive_services, *app_vms}
     untouched = set(app.inactive_services) - {base.name}
-    before = [*(each.spec for each in current), *(vm.spec for vm in observed.members() if not vm.spec.stands_in_for)]
+    before = specs_of(current) + [vm.spec for vm in observed.regular_members()]
     staying = {service_of(spec): spec for spec in before if spec.runs_in and service_of(spec) in untouched}
-    found, containers = {each.name: each for each in services if each is not base}, dict(staying)
+    found = {each.name: each for each in services if each is not base}
+    containers = dict(staying)
     for service in app.services:
         if service.container is None or service.name not in found:
             continue
         made = as_container(found[service.name], base.spec, service.container)
-        for lender in (name for name in service.volumes_from if name in containers):
-            spec = with_borrowed_volumes(made.spec, containers[lender], is_read_only=service.volumes_from[lender])
-            made = replace(made, spec=spec)
-        found[service.name], containers[service.name] = made, made.spec
+        for lender, is_read_only in service.volumes_from.items():
+            if lender in containers:
+                made = replace(made, spec=with_borrowed_volumes(made.spec, containers[lender], is_read_only=is_read_only))
+        found[service.name] = made
+        containers[service.name] = made.spec
     if not containers:
         return list(found.values()), untouched
     if containers == staying == {service_of(spec): spec for spec in before if spec.runs_in}:
         return list(found.values()), untouched | {base.name}
-    disks = named_disks([*before, *(each.spec for each in services)])
+    disks = named_disks(before + specs_of(services))
     spec = with_containers(base.spec, list(containers.values()), disks)
     if has_mirror and len(spec.volumes) < APP_VM_VOLUME_COUNT_MAX:
         spec = with_containers(with_mirror(base.spec), list(containers.values()), disks)
@@ -109,18 +115,22 @@ def target_of_release(release: AppRelease, observed: Observed, *, untouched: Col
     A job that has succeeded since does not run again, because an old migration cannot undo a newer one. Nor are backups deleted
     for the sake of a shorter retention.
     """
-    services, finished, moved = [], set[str](), set[str]()
+    services = []
+    finished: set[str] = set()
+    moved: set[str] = set()
     for service in release.services:
         vm = observed.vms.get(service.spec.name)
         if vm is not None and vm.is_finished and service.spec.job is not None and not service.spec.job.schedule:
             (finished if vm.spec.runs_in == service.spec.runs_in else moved).add(service.name)
-        keeps_copies = vm is not None and loses_backups(vm.spec, service.spec)
-        services.append(replace(service, spec=replace(service.spec, copies=vm.spec.copies)) if vm and keeps_copies else service)
+        if vm is not None and loses_backups(vm.spec, service.spec):
+            services.append(replace(service, spec=replace(service.spec, copies=vm.spec.copies)))
+        else:
+            services.append(service)
     return Target(
         services=tuple(services),
-        volumes=_volumes_of([each for each in services if each.name not in untouched], release.external_volumes),
+        volumes=_own_volume_sizes([each for each in services if each.name not in untouched], release.external_volumes),
         external_volumes=release.external_volumes,
-        networks=tuple(name for name in release.networks if any(name in service.spec.networks for service in services)),
+        networks=_used_networks(release.networks, services),
         untouched=frozenset({*untouched, *finished}),
         succeeded=frozenset(moved),
     )
@@ -145,7 +155,8 @@ def rollback_release(observed: Observed, number: int | None) -> AppRelease:
     if not releases:
         raise NotFoundError(f"there is no app named {name}", hint="formation app list")
     if number is not None:
-        if (found := next((release for release in releases if release.number == number), None)) is None:
+        found = next((release for release in releases if release.number == number), None)
+        if found is None:
             raise NotFoundError(f"{name} has no release {number}; it has {releases[0].number} to {observed.number}", hint=hint)
         if found.pending_services:
             raise ConflictError(f"release {number} of {name} was interrupted before it had all of its services", hint=hint)
@@ -224,26 +235,34 @@ def deletable_volumes(observed: Observed, apps: Sequence[AppRecord]) -> list[str
     Args:
       apps: all of the account's. One that is down still expects to find its volumes.
     """
-    external = {name for release in observed.releases for name in release.external_volumes}
-    for other in (app for app in apps if app.name != observed.name):
-        external |= {*other.volumes, *other.releases[-1].external_volumes}
+    external: set[str] = set()
+    for release in observed.releases:
+        external.update(release.external_volumes)
+    for other in apps:
+        if other.name != observed.name:
+            external.update(other.volumes, other.releases[-1].external_volumes)
     users = {"", *(vm.record.vm_id for vm in observed.members())}
     return [name for name in observed.own_volumes if name not in external and observed.volumes[name].vm_id in users]
 
 
-def _volumes_of(services: Sequence[ServiceRelease], external: Collection[str]) -> dict[str, int]:
-    return {
-        volume.name: volume.size_gib
-        for service in services
-        for volume in service.spec.volumes
-        if volume.name in service.spec.named_volumes and volume.name not in external
-    }
+def _own_volume_sizes(services: Sequence[ServiceRelease], external: Collection[str]) -> dict[str, int]:
+    """Return the size in GiB of each named volume that is not external."""
+    disks = named_disks(specs_of(services))
+    return {name: volume.size_gib for name, volume in disks.items() if name not in external}
+
+
+def _used_networks(names: Sequence[str], services: Sequence[ServiceRelease]) -> tuple[str, ...]:
+    joined = networks_of(specs_of(services))
+    return tuple(name for name in names if name in joined)
+
+
+def _without_bind_mounts(services: Sequence[ServiceRelease]) -> dict[str, ServiceRelease]:
+    """Return the services by name without the records of their bind mounts. What those decide is also in the specs."""
+    return {each.name: replace(each, bind_mounts=UNSET) for each in services}
 
 
 def _is_same(left: Sequence[ServiceRelease], right: Sequence[ServiceRelease]) -> bool:
-    """What the records of bind mounts decide is also in the specs."""
-    first, second = ({each.name: replace(each, bind_mounts=UNSET) for each in services} for services in (left, right))
-    return first == second
+    return _without_bind_mounts(left) == _without_bind_mounts(right)
 
 
 def _has_new_records(applied: Sequence[ServiceRelease], wanted: Sequence[ServiceRelease]) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
 
+from formation.apps.planning.contents import dependency_names, volumes_of
 from formation.apps.planning.grouping import namespace_owners
 from formation.apps.planning.observed import target_of
 from formation.apps.planning.steps import Action, AwaitReplicas, AwaitVm, Plan, Target
@@ -26,12 +27,20 @@ def startable(whole: Target, *, lacking: Collection[str], new_networks: Collecti
     """
     sent = {each.mount.volume for each in whole.sends}
     held = {*lacking, *whole.stopped, *whole.recreated}
-    for each in (each for each in whole.services if not each.spec.is_app_vm):
+    for each in whole.services:
+        if each.spec.is_app_vm:
+            continue
         if not _tries_again(each.spec) or sent & volume_paths(each.spec).keys():
             held.add(each.name)
     needs = {each.name: set(_needed_by(each, whole, new_networks)) for each in whole.services}
-    groups = (reachable([each.name], needs) for each in whole.services if not is_auxiliary(each.spec))
-    return {name for group in groups if held.isdisjoint(group) for name in group}
+    names: set[str] = set()
+    for service in whole.services:
+        if is_auxiliary(service.spec):
+            continue
+        group = reachable([service.name], needs)
+        if held.isdisjoint(group):
+            names.update(group)
+    return names
 
 
 def part_of(whole: Target, names: Collection[str]) -> Target:
@@ -40,14 +49,15 @@ def part_of(whole: Target, names: Collection[str]) -> Target:
     The app VM keeps the size, shares and policies of the whole app, so that it need not restart for the others.
     """
     services = [each for each in whole.services if each.name in names]
-    used = {name for each in services if not each.spec.is_app_vm for name in volume_paths(each.spec)}
+    used = volumes_of(each.spec for each in services if not each.spec.is_app_vm)
     used |= {mirror_of(each.spec) for each in services}
+    pending = tuple(each.name for each in whole.services if each.name not in names and not is_auxiliary(each.spec))
     return dataclasses.replace(
         whole,
         services=tuple(_with_volumes(each, used) if each.spec.is_app_vm else each for each in services),
         volumes={name: size_gib for name, size_gib in whole.volumes.items() if name in used},
         sends=(),
-        pending=tuple(each.name for each in whole.services if each.name not in names and not is_auxiliary(each.spec)),
+        pending=pending,
     )
 
 
@@ -55,7 +65,9 @@ def without_waits(plan: Plan, part: Target) -> Plan:
     """Return a plan that only creates services. Their nodes start them in order, and the complete release awaits them."""
     app_vms = {each.name for each in part.services if each.spec.is_app_vm}
     services = [each for each in plan.services if each.name in app_vms]
-    for each in (each for each in plan.services if each.name not in app_vms and each.action is Action.CREATE):
+    for each in plan.services:
+        if each.name in app_vms or each.action is not Action.CREATE:
+            continue
         steps = tuple(step for step in each.steps if not isinstance(step, AwaitVm | AwaitReplicas))
         services.append(dataclasses.replace(each, steps=steps))
     return Plan(first=plan.first, services=tuple(services))
@@ -72,7 +84,7 @@ def _tries_again(spec: VmSpec) -> bool:
 def _needed_by(service: ServiceRelease, whole: Target, new_networks: Collection[str]) -> Iterator[str]:
     """Yield the services before which this one must not be created."""
     spec = service.spec
-    names = {*(each.name for each in spec.depends_on), *namespace_owners(spec), spec.runs_in}
+    names = {*dependency_names(spec), *namespace_owners(spec), spec.runs_in}
     # In another app's network, the name of a service that does not exist yet could lead to that app's.
     is_exposed = not set(spec.networks) <= set(new_networks)
     for other in whole.services:
