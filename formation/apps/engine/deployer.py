@@ -116,14 +116,15 @@ class Deployer:
         check_is_newest(self.session, self.number, is_removal=self.is_removal)
 
     def _run(self, services: Sequence[ServicePlan], *, is_serial: bool) -> None:
-        waiting, running = list(services), dict[str, Iterator[str]]()
+        waiting = list(services)
+        running: dict[str, Iterator[str]] = {}
         failures: list[FormationError] = []
         started_s = time.monotonic()
         while running or (waiting and not failures):
             for service in list(waiting) if not failures else ():
                 unfinished = {*running, *(other.name for other in waiting)}
                 begun = service.needs_only_start & running.keys()
-                unfinished -= {name for name in begun if any(vm.has_booted for vm in self._members(name))}
+                unfinished -= {name for name in begun if self._has_booted(name)}
                 if not service.after & unfinished and not (is_serial and running):
                     waiting.remove(service)
                     running[service.name] = self._service(service)
@@ -147,6 +148,9 @@ class Deployer:
             if self.is_first and isinstance(error, LateError):
                 self._leave_to_nodes(waiting)
             raise error
+
+    def _has_booted(self, service: str) -> bool:
+        return any(vm.has_booted for vm in self._members(service))
 
     def _members(self, service: str) -> list[ObservedVm]:
         member = AppMember(app=self.session.name, service=service)

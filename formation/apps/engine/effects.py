@@ -22,11 +22,11 @@ class Effects(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     def ways_back(self, app: str) -> list[str]:
         """Return the lines that say how to get the earlier data."""
-        lines = [
-            f"The data of {vm} was not reverted. To get back what it had before: formation backup restore {vm} {point}"
-            for holder, point in self.points.items()
-            for vm in sorted(self.containers.get(holder, [holder]))
-        ]
+        lines = []
+        for holder, point in self.points.items():
+            for vm in sorted(self.containers.get(holder, [holder])):
+                command = f"formation backup restore {vm} {point}"
+                lines.append(f"The data of {vm} was not reverted. To get back what it had before: {command}")
         if self.restore_options:
             command = f"formation app restore {app} {self.restore_options}"
             lines.append(f"The data of {app} was not reverted. To get back what it had before: {command}")

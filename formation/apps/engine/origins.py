@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from formation.apps.engine.records import list_apps
+from formation.apps.planning.contents import services_of
 from formation.backup.folders.choice import path_of
 from formation.compose.names import anonymous_volume_name
 from formation.compose.own_names import Origins, ending_in_clones
@@ -21,23 +22,29 @@ if TYPE_CHECKING:
 
 def origins_of_services(app: str, services: Iterable[ServiceRelease], names: ProjectNames | None = None) -> Origins:
     """Return the origins of what these services mount. Only `names` has the keys of the Compose file's named volumes."""
-    origins, cloned, sources = dict[str, str](), set[str](), dict[str, dict[str, None]]()
+    origins: dict[str, str] = {}
+    cloned: set[str] = set()
+    sources: dict[str, dict[str, None]] = {}
     has_folders = False
-    for service in (each for each in services if not each.spec.is_app_vm):
+    for service in services:
+        if service.spec.is_app_vm:
+            continue
         has_folders |= uses_folders(service.spec)
         cloned.update(volume_paths(service.spec), service.spec.networks)
         for name, path in volume_paths(service.spec).items():
             if name == anonymous_volume_name(app, service.name, path):
                 origins[name] = f"{service.name}:{path}"
-        for mount in (each for each in service.bind_mounts or () if each.volume):
-            # One volume has all single files of a service.
-            sources.setdefault(mount.volume, {})[mount.source] = None
+        for mount in service.bind_mounts or ():
+            if mount.volume:
+                # One volume has all single files of a service.
+                sources.setdefault(mount.volume, {})[mount.source] = None
         origins |= {share.name: path_of(service, share) for share in service.spec.shares if is_folder(share)}
     origins |= {name: " + ".join(paths) for name, paths in sources.items()}
     if has_folders:
         origins[mirror_name(app)] = MIRROR_ORIGIN
         cloned.add(mirror_name(app))
-    origins |= names.volumes if names else {}
+    if names:
+        origins |= names.volumes
     # The names of a clone's networks end as those of its volumes do.
     return origins | {ending_in_clones(clone_volume_name(app, name)): origins.get(name, name) for name in cloned}
 
@@ -46,7 +53,7 @@ def origins_of_app(app: AppRecord | None, names: ProjectNames | None = None) -> 
     """Return the origins in all of an app's releases. Those of a clone are among its original's."""
     if app is None or is_clone(app):
         return {}
-    return origins_of_services(app.name, (service for release in app.releases for service in release.services), names)
+    return origins_of_services(app.name, services_of(app.releases), names)
 
 
 def read_origins(api: Client, owner: str) -> Origins:
@@ -55,4 +62,7 @@ def read_origins(api: Client, owner: str) -> Origins:
 
     apps = list_apps(api, owner)
     names = read_docker_names(api, owner)[1] if apps else {}
-    return {name: origin for app in apps for name, origin in origins_of_app(app, names.get(app.name)).items()}
+    origins: dict[str, str] = {}
+    for app in apps:
+        origins.update(origins_of_app(app, names.get(app.name)))
+    return origins

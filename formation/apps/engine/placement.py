@@ -30,7 +30,7 @@ from formation.apps.planning.steps import (
 from formation.core.model.restriction import permits
 from formation.core.model.workload.sizing import MILLIS_PER_CPU
 from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share, offer_command
-from formation.core.spec import LOCAL_MESH_LABELS, PUBLISH_COUNT_MAX, Cordon, VmSpec
+from formation.core.spec import LOCAL_MESH_LABELS, PUBLISH_COUNT_MAX, Cordon, PortMap, VmSpec
 from formation.core.spec.architectures import suits
 
 Placement = Mapping[str, tuple[str, ...]]
@@ -41,11 +41,12 @@ def plan_with_placement(
     session: AppSession, target: Target, observed: Observed, *, is_revert: bool = False, pending: Collection[str] = ()
 ) -> tuple[Plan, Placement]:
     """Plan a release that suits the cluster's capacity, as if the `pending` host folders were offered. Nothing is changed."""
-    placement = {vm.spec.name: (vm.node,) for vm in observed.members() if vm.node}
+    placement: dict[str, tuple[str, ...]] = {vm.spec.name: (vm.node,) for vm in observed.members() if vm.node}
     plan = plan_release(target, observed, is_revert=is_revert)
     if plan.problems or not plan.steps:
         return plan, placement
-    if not is_revert and (withdrawn := tuple(_withdrawn_folders(session.owner, plan, observed, pending))):
+    withdrawn = () if is_revert else tuple(_withdrawn_folders(session.owner, plan, observed, pending))
+    if withdrawn:
         return dataclasses.replace(plan, problems=withdrawn), placement
     nodes = {row["node_id"]: row for row in session.nodes()}
     free = {node_id: _free_of(row) for node_id, row in nodes.items()}
@@ -53,12 +54,7 @@ def plan_with_placement(
     unrestricted = {each.spec.name: each.nodes for each in candidates}
     candidates = [_with_ports(session, each, target) if each.spec.is_app_vm else each for each in candidates]
     found = _estimate(plan, observed, candidates, free)
-    deleted = [
-        observed.vms[step.name]
-        for step in plan.steps
-        if isinstance(step, DeleteVm | AdoptVolumes) and step.name in observed.vms
-    ]
-    deleted = [vm for vm in deleted if vm.node_id in free and not vm.spec.stands_in_for]
+    deleted = [vm for vm in _deleted_vms(plan, observed) if vm.node_id in free and not vm.spec.stands_in_for]
     # The nodes judge by what exists now, so their verdict is not final if the plan deletes something.
     removes_first = bool(deleted and (found.problems or found.doubts))
     if removes_first:
@@ -66,25 +62,43 @@ def plan_with_placement(
             held = amounts_of(vm.spec)
             free[vm.node_id] = total_of((free[vm.node_id], (0, 0, held[2]) if vm.has_ended else held))
         open_nodes = {node_id for node_id, row in nodes.items() if row["live"] and row["cordon"] == Cordon.OPEN}
-        widened = [_with_freed_nodes(each, deleted, observed, {one: free[one] for one in open_nodes}) for each in candidates]
+        free_and_open = {node_id: free[node_id] for node_id in open_nodes}
+        widened = [_with_freed_nodes(each, deleted, observed, free_and_open) for each in candidates]
         found = _estimate(plan, observed, widened, free)
     reasons = dict.fromkeys(found.without_stand_in, "no node has capacity for a second VM")
     plan = plan_release(target, observed, restart_reasons=reasons, removes_first=removes_first, is_revert=is_revert)
     for each in candidates:
-        usable, others = found.nodes.get(each.spec.name, ()), set(unrestricted[each.spec.name]) - set(each.nodes)
+        usable = found.nodes.get(each.spec.name, ())
+        others = set(unrestricted[each.spec.name]) - set(each.nodes)
         if usable and others.difference(usable):
             plan = _created_on(max(usable, key=lambda node_id: free[node_id][1]), each.spec.name, plan)
     notes = [*plan.notes, *found.doubts]
     hosts = {vm.node_id for vm in observed.members()}.union(*found.nodes.values())
     notes += _mesh_notes(target, [row for node_id, row in nodes.items() if node_id in hosts])
-    notes += ["VMs are deleted before others start, to make room"] if removes_first and not found.problems else []
+    if removes_first and not found.problems:
+        notes.append("VMs are deleted before others start, to make room")
     plan = dataclasses.replace(plan, problems=tuple(found.problems), notes=tuple(notes), is_serial=found.is_serial)
-    return plan, placement | {name: tuple(nodes[one]["name"] for one in ids) for name, ids in found.nodes.items()}
+    for name, node_ids in found.nodes.items():
+        placement[name] = tuple(nodes[node_id]["name"] for node_id in node_ids)
+    return plan, placement
+
+
+def _deleted_vms(plan: Plan, observed: Observed) -> list[ObservedVm]:
+    names = [step.name for step in plan.steps if isinstance(step, DeleteVm | AdoptVolumes)]
+    return [observed.vms[name] for name in names if name in observed.vms]
+
+
+def _defined_specs(plan: Plan) -> list[VmSpec]:
+    """Return the specs with which a plan creates or redefines VMs."""
+    return [step.spec for step in plan.steps if isinstance(step, CreateVm | RedefineVm)]
 
 
 def _with_ports(session: AppSession, app_vm: Candidate, target: Target) -> Candidate:
     """Leave out the nodes on which a port of the containers is taken. An app VM is placed before it has any."""
-    ports = [port for each in target.services if each.spec.runs_in for port in each.spec.host_ports if port.host_port]
+    ports: list[PortMap] = []
+    for service in target.services:
+        if service.spec.runs_in:
+            ports += [port for port in service.spec.host_ports if port.host_port]
     if not ports or not app_vm.nodes:
         return app_vm
     spec = replace(app_vm.spec, publish=tuple(replace(port, guest_port=port.host_port) for port in ports[:PUBLISH_COUNT_MAX]))
@@ -112,10 +126,14 @@ def _created_on(node_id: str, name: str, plan: Plan) -> Plan:
 
 def _withdrawn_folders(owner: str, plan: Plan, observed: Observed, pending: Collection[str]) -> Iterator[Problem]:
     """Check the folders of an earlier release, which knows their mount points but not their paths."""
-    for spec in (step.spec for step in plan.steps if isinstance(step, CreateVm | RedefineVm)):
+    for spec in _defined_specs(plan):
+        if spec.is_app_vm:
+            continue
         labels = observed.node_labels.get(spec.require.get(NODE_ID_LABEL, ""), {})
-        for share in () if spec.is_app_vm else filter(is_folder, spec.shares):
-            if share.name not in pending and (lacking := lacking_share((share,), labels, owner=owner)):
+        for share in spec.shares:
+            if not is_folder(share) or share.name in pending:
+                continue
+            if lacking := lacking_share((share,), labels, owner=owner):
                 command = offer_command("PATH", owner, is_read_only=share.is_read_only)
                 message = f"{labels.get('node', 'its node')} offers {spec.name} no {lacking}"
                 yield Problem(message, f"have its operator run this there: {command}")
@@ -123,14 +141,24 @@ def _withdrawn_folders(owner: str, plan: Plan, observed: Observed, pending: Coll
 
 def _mesh_notes(target: Target, hosts: Sequence[ShownNode]) -> Iterator[str]:
     """Name the nodes on which services cannot reach each other. Some apps work all the same, so this is no error."""
-    joined = {(each.spec.runs_in or each.spec.name, name) for each in target.services for name in each.spec.networks}
-    networks = [name for _, name in joined]
-    for node in hosts if len(set(networks)) < len(networks) else ():
+    if not _has_network_between_vms(target):
+        return
+    for node in hosts:
         has_local_mesh = LOCAL_MESH_LABELS.items() <= node["labels"].items()
         if node.get("mesh") is None and not (has_local_mesh and len(hosts) == 1):
-            name, others = node["name"], "those on other nodes" if has_local_mesh else "the others"
+            name = node["name"]
+            others = "those on other nodes" if has_local_mesh else "the others"
             cause = "has no WireGuard" if has_local_mesh else "is not on the mesh"
             yield f"{name} {cause}, so a service there cannot reach {others} by name; run formation doctor on {name}"
+
+
+def _has_network_between_vms(target: Target) -> bool:
+    """Whether services in different VMs join the same network."""
+    vms_by_network: dict[str, set[str]] = {}
+    for service in target.services:
+        for network in service.spec.networks:
+            vms_by_network.setdefault(network, set()).add(service.spec.runs_in or service.spec.name)
+    return any(len(vms) > 1 for vms in vms_by_network.values())
 
 
 def _estimate(plan: Plan, observed: Observed, candidates: list[Candidate], free: Mapping[str, Amounts]) -> Estimate:
@@ -149,7 +177,8 @@ def _new_vms(plan: Plan) -> list[VmSpec]:
 def _free_of(node: ShownNode) -> Amounts:
     capacity, promised = node["capacity"], node["promised"]
     cpu_millis = capacity["vcpus"] * MILLIS_PER_CPU - promised.get("cpu_millis", promised["vcpus"] * MILLIS_PER_CPU)
-    memory_mib, disk_gib = capacity["memory_mib"] - promised["memory_mib"], capacity["disk_gib"] - promised["disk_gib"]
+    memory_mib = capacity["memory_mib"] - promised["memory_mib"]
+    disk_gib = capacity["disk_gib"] - promised["disk_gib"]
     return max(0, cpu_millis), max(0, memory_mib), max(0, disk_gib)
 
 
@@ -176,8 +205,9 @@ def _candidate(session: AppSession, spec: VmSpec, observed: Observed, known: Col
 
 def _check_growth(plan: Plan, observed: Observed, free: dict[str, Amounts]) -> Iterator[Problem]:
     """Check that the VMs which stay on their nodes get their new sizes and ports there, and reserve the sizes in `free`."""
-    members, created = observed.members(), {step.spec.name for step in plan.steps if isinstance(step, CreateVm)}
-    for spec in (step.spec for step in plan.steps if isinstance(step, CreateVm | RedefineVm)):
+    members = observed.members()
+    created = {step.spec.name for step in plan.steps if isinstance(step, CreateVm)}
+    for spec in _defined_specs(plan):
         vm = observed.vms.get(spec.runs_in or spec.name)
         if vm is None or vm.node_id not in free or vm.spec.name in created:
             continue
@@ -201,17 +231,17 @@ def _with_freed_nodes(
     """Add the nodes that can take a VM once these others are deleted. `free` has the open nodes, as they are then."""
     spec = candidate.spec
     homes = {observed.volumes[name].node_id for name in spec.named_volumes if name in observed.volumes} - {""}
-    taken = {
-        vm.node_id
-        for vm in observed.vms.values()
-        if vm not in deleted and (fixed_ports(vm.spec) & fixed_ports(spec) or (spec.apart and vm.spec.apart == spec.apart))
-    }
-    freed = (
-        node_id
-        for node_id in sorted(({vm.node_id for vm in deleted} & free.keys()) - taken - set(candidate.nodes))
-        if homes <= {node_id}
-        and permits(spec.only_on, node_id)
-        and suits(spec, observed.node_labels[node_id])
-        and not shortage(candidate.needs, free[node_id])
-    )
+    taken = {vm.node_id for vm in observed.vms.values() if vm not in deleted and _needs_other_node(spec, vm.spec)}
+    emptied = {vm.node_id for vm in deleted} & free.keys()
+
+    def can_take(node_id: str) -> bool:
+        is_allowed = homes <= {node_id} and permits(spec.only_on, node_id)
+        return is_allowed and suits(spec, observed.node_labels[node_id]) and not shortage(candidate.needs, free[node_id])
+
+    freed = [node_id for node_id in sorted(emptied - taken - set(candidate.nodes)) if can_take(node_id)]
     return dataclasses.replace(candidate, nodes=(*candidate.nodes, *freed))
+
+
+def _needs_other_node(spec: VmSpec, other: VmSpec) -> bool:
+    """Whether a port or a group keeps two VMs from sharing a node."""
+    return bool(fixed_ports(other) & fixed_ports(spec) or (spec.apart and other.apart == spec.apart))

@@ -143,7 +143,11 @@ class ReleaseBackups:
             points = self.session.api.fetch(GET_BACKUPS, vm_id)["points"]
         except NotFoundError:
             return {}
-        return {release: point["number"] for point in points if (release := _release_of(point["name"], prefix))}
+        numbers = {}
+        for point in points:
+            if release := _release_of(point["name"], prefix):
+                numbers[release] = point["number"]
+        return numbers
 
     def _expire_old_points(self, vm_id: str, prefix: str) -> None:
         """Leave earlier points to the retention rule, because a VM has few named ones.
@@ -156,7 +160,8 @@ class ReleaseBackups:
         with suppress(NotFoundError):
             kept = {applied, min((number for number in own if number > applied), default=0), max(own, default=0)}
             for backups, point in Resolver(self.session.api, self.session.owner).catalog().of_vm(vm_id).points():
-                if (release := _release_of(point["name"], prefix)) and release not in kept:
+                release = _release_of(point["name"], prefix)
+                if release and release not in kept:
                     self.session.submit(PointNamed(number=point["number"], name=""), backups["set_id"])
 
 

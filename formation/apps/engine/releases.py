@@ -43,14 +43,15 @@ def start_release(
 
 def join_release(session: AppSession, report: Reporter, target: Target, *, timeout_s: float | None, needs_backups: bool) -> int:
     """If the nodes are already carrying out this release, follow it and return its number. Otherwise return 0."""
-    if (running := running_change(session, KIND, ReleaseRequest)) is None:
+    running = running_change(session, KIND, ReleaseRequest)
+    if running is None:
         return 0
     workflow, request = running
+    is_repair = request.event is None
     has_same_options = timeout_s in (None, request.timeout_s) and needs_backups == request.needs_backups
-    if request.event is None or not (has_same_options and request.covers(target)):
+    if is_repair or not has_same_options or not request.covers(target):
         return 0
-    app = get_app(session.api, session.owner, session.name)
-    if app is not None and app.releases[-1].number == request.number and has_failed(app.releases[-1]):
+    if _has_already_failed(session, request.number):
         return 0
     with _naming_successor(session, request.number):
         report("note", "", f"following release {request.number}, which is in progress")
@@ -61,11 +62,24 @@ def join_release(session: AppSession, report: Reporter, target: Target, *, timeo
 def running_rollback(session: AppSession, observed: Observed) -> int | None:
     """Return the release to which a rollback in progress leads, so that repeating its command does not undo it."""
     running = running_change(session, KIND, ReleaseRequest)
-    if running is None or (event := running[1].event) is None or not event.rollback_of:
+    if running is None:
+        return None
+    _, request = running
+    event = request.event
+    if event is None or not event.rollback_of:
         return None
     # The rollback's own record may have displaced the release that it repeats.
     is_kept = any(each.number == event.rollback_of for each in observed.releases)
     return event.rollback_of if is_kept else observed.number
+
+
+def _has_already_failed(session: AppSession, number: int) -> bool:
+    """Whether the app's newest release has this number, and has failed."""
+    app = get_app(session.api, session.owner, session.name)
+    if app is None:
+        return False
+    newest = app.releases[-1]
+    return newest.number == number and has_failed(newest)
 
 
 @contextmanager

@@ -102,23 +102,27 @@ def release_request(
     reverts: bool = True,
 ) -> ReleaseRequest:
     """Describe how to get from what was observed to a target, which `event` records."""
-    steps, members = plan_release(target, observed).steps, observed.members()
+    steps = plan_release(target, observed).steps
+    members = observed.members()
     restarted = {step.name for step in steps if isinstance(step, StartVm) and step.is_restart}
     working = working_release(observed)
+    options = _Options(**{name: getattr(target, name) for name in _Options.__struct_fields__})
+    running = {service_of(vm.spec) for vm in members if not vm.needs_start}
+    transfers = dict.fromkeys(step.mount for step in steps if isinstance(step, SendData | FetchData))
     return ReleaseRequest(
         number=event.number if event else observed.number,
         event=event,
         services=() if event else tuple(_by_name(target.services).values()),
-        options=_Options(**{name: getattr(target, name) for name in _Options.__struct_fields__}),
+        options=options,
         confirmed_losses=tuple(confirmed_losses),
         timeout_s=timeout_s,
         needs_backups=needs_backups,
         command=command,
         reverts=reverts,
         working=working.number if working else 0,
-        stays_stopped=target.stopped - {service_of(vm.spec) for vm in members if not vm.needs_start},
+        stays_stopped=target.stopped - running,
         takes_over=bool(observed.releases) and observed.releases[-1].outcome is Outcome.APPLYING and not target.started,
-        transfers=tuple(dict.fromkeys(step.mount for step in steps if isinstance(step, SendData | FetchData))),
+        transfers=tuple(transfers),
         roots={vm.record.vm_id: vm.spec.root_revision for vm in members if service_of(vm.spec) in target.recreated},
         restarts={vm.record.vm_id: vm.spec.generation for vm in members if vm.spec.name in restarted},
     )

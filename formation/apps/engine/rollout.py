@@ -331,4 +331,8 @@ def _plan_one_way(target: Target, observed: Observed) -> Plan:
 
 def _has_interrupted_job(observed: Observed) -> bool:
     jobs = (vm for vm in observed.members() if vm.spec.job and not vm.spec.job.schedule and vm.has_ended)
-    return any(run.outcome is RunOutcome.INTERRUPTED for vm in jobs for run in vm.record.status.job.runs[-1:])
+    for vm in jobs:
+        runs = vm.record.status.job.runs
+        if runs and runs[-1].outcome is RunOutcome.INTERRUPTED:
+            return True
+    return False

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 
 from formation.apps.planning.conflicts import own_targets
+from formation.apps.planning.contents import route_keys_of
 from formation.apps.planning.observed import Observed, target_of
 from formation.apps.planning.planner import missing_networks, own_networks, plan_release
 from formation.apps.planning.steps import AdoptVolumes, DeleteVm, Target
@@ -42,29 +43,39 @@ def change_scope(
         return Scope(grants=pack_grants(facts.union(*(loss_facts(vm.spec) for vm in observed.members()))))
     facts.update(_towards(target, observed), _way_back(observed))
     # The app's record protects what its releases use.
-    kept = {
-        digest for release in observed.releases for each in release.services for digest in (*each.digests, each.spec.secrets)
-    }
+    kept: set[str] = set()
+    for service in observed.released_services:
+        kept.update(service.digests, [service.spec.secrets])
+    images: set[str] = set()
+    for service in target.services:
+        images.update(service.digests)
     specs = [each.spec for each in target.services if each.spec.secrets and each.spec.secrets not in kept]
-    # A point that exists only for a clone is its VM's head, which is not pruned, and it must go as soon as it has been used.
-    lasting = (each for event in restores for each in event.volumes if not each.discards_point)
-    points = (NeededPoint(each.point, each.node_id) for each in lasting if each.point)
     return Scope(
         grants=pack_grants(facts),
-        images=tuple(sorted({digest for each in target.services for digest in each.digests} - kept)),
+        images=tuple(sorted(images - kept)),
         secrets=tuple(dict.fromkeys(NeededSecrets(spec.secrets, spec.only_on) for spec in specs)),
-        points=tuple(dict.fromkeys(points)),
+        points=tuple(dict.fromkeys(_needed_points(restores))),
     )
+
+
+def _needed_points(restores: Sequence[VolumesRestored]) -> Iterator[NeededPoint]:
+    """Yield the points that must not be pruned before these events have restored them."""
+    for event in restores:
+        for volume in event.volumes:
+            # A point that exists only for a clone is its VM's head, which is not pruned, and it must go once it has been used.
+            if volume.point and not volume.discards_point:
+                yield NeededPoint(volume.point, volume.node_id)
 
 
 def _leftovers(observed: Observed) -> Iterator[Fact]:
     """Yield what lets a runner remove the routes, the networks and the replicas' aliases of earlier releases."""
-    keys = {route.key for release in observed.releases for service in release.services for route in service.routes}
+    keys = route_keys_of(observed.released_services)
     targets = own_targets(observed)
     for key, route in observed.routes.items():
         if key in keys and route.to is not None and route.to.target in targets:
             yield fact(Aspect.FORMER_NAME, key)
-    yield from (fact(Aspect.FORMER_NAME, name) for aliases in observed.networks.values() for name in aliases if name in targets)
+    for aliases in observed.networks.values():
+        yield from (fact(Aspect.FORMER_NAME, name) for name in aliases if name in targets)
     yield from (fact(Aspect.OWN_NETWORK, name) for name in own_networks(observed))
     # A command that this one supersedes may still be adding these.
     for release in observed.releases[-1:]:
@@ -100,7 +111,8 @@ def _way_back(observed: Observed) -> Iterator[Fact]:
     for vm in observed.members():
         yield from Service.of_vm(vm.spec).grants()
     newest = next((each for each in reversed(observed.releases) if each.outcome is not Outcome.REVERTED), None)
-    if (release := observed.applied or newest) is None or release.outcome is Outcome.REMOVED:
+    release = observed.applied or newest
+    if release is None or release.outcome is Outcome.REMOVED:
         return
     for service in release.services:
         yield from Service(to_plain(service)).grants()

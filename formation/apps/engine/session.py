@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from base64 import urlsafe_b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -49,28 +49,31 @@ class AppSession(Account):
         """Read everything that the planner needs. `files` identify the paths that were sealed to a former key."""
         app = get_app(self.api, self.owner, self.name)
         claims = self.api.fetch(LIST_CLAIMS, query={"space": "ingress"})
-        nodes, ports = self.nodes(), node_ports(self.api)
+        nodes = self.nodes()
+        ports = node_ports(self.api)
         table, projects = read_docker_names(self.api, self.owner) if files else (NetworkTable(), {})
+        routes = {row["key"]: self._route_of(row) for row in claims}
         return Observed(
             name=self.name,
             app=None if app is None else open_app(app, self.signer.key, files),
             sealed_app=app,
             vms=self.vms(),
-            volumes={row["name"]: _volume_of({**row, "is_imported": self._is_imported(row)}) for row in self.volumes()},
-            networks={
-                row["name"]: {each["target"]: tuple(each["names"]) for each in row.get("aliases", ())}
-                for row in self.networks()
-            },
+            volumes=self._observed_volumes(),
+            networks={row["name"]: _aliases_of(row) for row in self.networks()},
             network_table=table,
             project_names=projects.get(self.name),
-            routes={
-                row["key"]: ObservedRoute(is_own=row["owner"] == self.owner, to=publication_in(row["note"])) for row in claims
-            },
+            routes=routes,
             node_labels={row["node_id"]: labels_of(row) for row in nodes},
             nodes_without_sizing=tuple(nodes_older_than(Capability.SIZING.since, nodes)),
             nodes_without_app_vms=tuple(nodes_older_than(Capability.APP_VMS.since, nodes)),
             are_ports_routed=ports["is_routing"],
         )
+
+    def _observed_volumes(self) -> dict[str, ObservedVolume]:
+        return {row["name"]: _volume_of({**row, "is_imported": self._is_imported(row)}) for row in self.volumes()}
+
+    def _route_of(self, claim: Mapping[str, Any]) -> ObservedRoute:
+        return ObservedRoute(is_own=claim["owner"] == self.owner, to=publication_in(claim["note"]))
 
     def vms(self) -> dict[str, ObservedVm]:
         """Return the account's VMs by name."""
@@ -119,3 +122,7 @@ def _vm_of(row: ShownVm) -> ObservedVm:
 
 def _volume_of(row: dict[str, Any]) -> ObservedVolume:
     return ObservedVolume(**{field.name: row[field.name] for field in dataclasses.fields(ObservedVolume) if field.name in row})
+
+
+def _aliases_of(network: ShownNetwork) -> dict[str, tuple[str, ...]]:
+    return {each["target"]: tuple(each["names"]) for each in network.get("aliases", ())}

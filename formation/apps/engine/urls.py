@@ -40,7 +40,10 @@ class Endpoint:
     @property
     def remark(self) -> str:
         """What to show beside the URL; empty: nothing."""
-        return "; ".join(filter(None, (self.problem, self.local_name and f"on the LAN also {self.local_name}")))
+        remarks = [self.problem] if self.problem else []
+        if self.local_name:
+            remarks.append(f"on the LAN also {self.local_name}")
+        return "; ".join(remarks)
 
 
 def node_ports(api: Client) -> NodePorts:
@@ -81,15 +84,20 @@ class NodeUrls:
 
     def of_app(self, owner: str, members: Sequence[ShownVm]) -> tuple[Endpoint, ...]:
         """See `app_urls`."""
-        ingress, vms = self._ingress, [vm for vm in members if not vm["spec"].get("stands_in_for")]
+        vms = [vm for vm in members if not vm["spec"].get("stands_in_for")]
         services = {service_name(vm) or label_of(vm): service_of(vm) for vm in vms}
-        routes = sorted((each for name in services for each in self._routes[owner, name]), key=lambda each: each["name"])
-        missing = "" if not routes or ingress["is_ingress"] or self._ingress_nodes() else _NO_INGRESS
-        found = [
-            Endpoint(services[each["to"]], _route_url(each, ingress), ("" if each.get("domain") else missing) or each["lack"])
-            for each in routes
-        ]
-        routed = {(services[each["to"]], port) for each in routes for port in (each["port"], each["tls_port"])}
+        routes: list[ShownPublication] = []
+        for name in services:
+            routes += self._routes[owner, name]
+        routes.sort(key=lambda route: route["name"])
+        missing = "" if not routes or self._ingress["is_ingress"] or self._ingress_nodes() else _NO_INGRESS
+        found = []
+        routed: set[tuple[str, int]] = set()
+        for route in routes:
+            service = services[route["to"]]
+            problem = missing if missing and not route.get("domain") else route["lack"]
+            found.append(Endpoint(service, _route_url(route, self._ingress), problem))
+            routed |= {(service, route["port"]), (service, route["tls_port"])}
         ports: list[Endpoint] = []
         for vm in vms:
             ports += self._ports_of(vm, routed, self._served[vm["owner"], app_of(vm), service_of(vm)])
