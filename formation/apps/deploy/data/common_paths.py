@@ -17,11 +17,11 @@ from formation.apps.engine.records import list_apps
 from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.client.trees.sealed_paths import open_services
-from formation.compose.definition import AppDefinition
+from formation.compose.definition import AppDefinition, ServiceDefinition
 from formation.compose.mapping.host_paths import is_live_file, resolved
 from formation.compose.names import app_label
 from formation.compose.neighbours import mounts_of, nearby_projects
-from formation.core.app import MountKind, release_in_use
+from formation.core.app import MountKind, ServiceRelease, release_in_use
 from formation.core.share import NODE_ID_LABEL
 from formation.core.units import format_names
 
@@ -47,30 +47,54 @@ class PathUse:
         return not os.path.isfile(inner) or is_live_file(inner, "")
 
 
+def tied_node_id(service: ServiceDefinition) -> str:
+    """Return the id of the node that a service is tied to by its host folders; empty if there is none."""
+    node_id: str = service.fields.get("require", {}).get(NODE_ID_LABEL, "")
+    return node_id
+
+
 def find_other_uses(session: AppSession, app: AppDefinition, observed: Observed) -> list[PathUse]:
     """Return the mounts of the account's other apps. While the app has new mounts, add those of the projects near it."""
-    sources = [each.source for service in app.services for each in service.bind_mounts]
+    sources: list[str] = []
+    for service in app.services:
+        sources += [mount.source for mount in service.bind_mounts]
     if app.directory is None or not sources:
         return []
     levels_up = max(1, *(source.split("/").count("..") for source in sources))
     nearby = {origin_of(each): each for each in nearby_projects(resolved(app.directory), levels_up=levels_up)}
-    around = {origin_of(each): each for use in _own_uses(app) for each in (use.path, *use.path.parents)}
-    uses, deployed = [], set()
+    around: dict[str, Path] = {}
+    for use in _own_uses(app):
+        around |= {origin_of(each): each for each in (use.path, *use.path.parents)}
+    uses: list[PathUse] = []
+    deployed = set()
     for other in list_apps(session.api, session.owner):
         release = release_in_use(other.releases)
-        deployed.add(origin := release.origin.partition("/")[0])
+        origin = release.origin.partition("/")[0]
+        deployed.add(origin)
         # A second app from the same files is meant to have its own data.
         if other.name == app.name or origin == origin_of(app.directory):
             continue
         directory = nearby.get(origin) or around.get(origin)
-        for service in open_services(release.services, session.signer.key):
-            node_id = service.spec.require.get(NODE_ID_LABEL, "")
-            mounts = (each for each in service.bind_mounts or () if directory or each.source.startswith("/"))
-            uses += [_use(other.name, (directory or Path()) / each.source, each.kind, node_id) for each in mounts]
+        uses += _deployed_uses(other.name, open_services(release.services, session.signer.key), directory)
     if _undecided(app, observed):
-        found = (mount for origin, directory in nearby.items() if origin not in deployed for mount in mounts_of(directory))
-        uses += [PathUse(app=app_label(name), path=path, kind=None, may_change=writes) for name, path, writes in found]
+        for origin, project in nearby.items():
+            if origin not in deployed:
+                uses += _undeployed_uses(project)
     return [each for each in uses if each.app != app.name]
+
+
+def _deployed_uses(app: str, services: Sequence[ServiceRelease], directory: Path | None) -> Iterator[PathUse]:
+    """Yield another app's mounts. If its directory is unknown, only absolute paths can be found."""
+    for service in services:
+        node_id = service.spec.require.get(NODE_ID_LABEL, "")
+        for mount in service.bind_mounts or ():
+            if directory or mount.source.startswith("/"):
+                yield _use(app, (directory or Path()) / mount.source, mount.kind, node_id)
+
+
+def _undeployed_uses(directory: Path) -> Iterator[PathUse]:
+    for name, path, writes in mounts_of(directory):
+        yield PathUse(app=app_label(name), path=path, kind=None, may_change=writes)
 
 
 def common_paths(app: AppDefinition, observed: Observed, others: Sequence[PathUse]) -> frozenset[Path]:
@@ -116,11 +140,10 @@ def _use(app: str, path: Path, kind: MountKind, node_id: str) -> PathUse:
 
 def _own_uses(app: AppDefinition) -> list[PathUse]:
     directory = app.directory or Path()
-    uses = (
-        _use(app.name, directory / each.source, each.kind, service.fields.get("require", {}).get(NODE_ID_LABEL, ""))
-        for service in app.services
-        for each in service.bind_mounts
-    )
+    uses = []
+    for service in app.services:
+        node_id = tied_node_id(service)
+        uses += [_use(app.name, directory / mount.source, mount.kind, node_id) for mount in service.bind_mounts]
     return list(dict.fromkeys(uses))
 
 

@@ -9,6 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from formation.apps.planning.changes import definition_changes
+from formation.apps.planning.contents import shared_mounts
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Target
 from formation.apps.planning.targets import target_of_release, working_release
@@ -22,13 +23,16 @@ def with_files_only(target: Target, observed: Observed, services: Collection[str
     Copied files travel with a service's environment, so an edit of that arrives with them.
     """
     release = working_release(observed) or (observed.releases[-1] if observed.releases else None)
-    deployed = [each for each in (release.services if release else ()) if each.name in services and observed.members(each.name)]
+    released = release.services if release else ()
+    deployed = [each for each in released if each.name in services and observed.members(each.name)]
+    existing = {vm.spec.app.service for vm in observed.members() if vm.spec.app}
     if release is None or not deployed:
-        return Target(services=(), untouched=frozenset(vm.spec.app.service for vm in observed.members() if vm.spec.app))
-    servers = {mount.server for each in deployed if each.spec.guest for mount in each.spec.guest.shared}
-    servers |= {each.spec.runs_in for each in deployed if each.spec.runs_in}
-    active = {each.name for each in release.services if each in deployed or each.spec.name in servers}
-    others = {*(each.name for each in release.services), *(vm.spec.app.service for vm in observed.members() if vm.spec.app)}
+        return Target(services=(), untouched=frozenset(existing))
+    servers = {each.spec.runs_in for each in deployed if each.spec.runs_in}
+    for service in deployed:
+        servers.update(mount.server for mount in shared_mounts(service.spec))
+    active = {each.name for each in released if each in deployed or each.spec.name in servers}
+    others = existing | {each.name for each in released}
     kept = target_of_release(release, observed, untouched=others - active)
     wanted = {each.name: each for each in target.services}
     found, notes = [], []
@@ -54,7 +58,8 @@ def _has_edits(old: ServiceRelease, new: ServiceRelease) -> bool:
 
 def _with_copies(old: ServiceRelease, new: ServiceRelease) -> ServiceRelease | None:
     """Return the deployed service with the new files; None if they do not fit it."""
-    images, disk_gib = image_fields(images_of(new.spec)), max(old.spec.disk_gib, new.spec.disk_gib)
+    images = image_fields(images_of(new.spec))
+    disk_gib = max(old.spec.disk_gib, new.spec.disk_gib)
     spec = replace(old.spec, secrets=new.spec.secrets, **images, disk_gib=disk_gib)
     is_same_image = new.bases.items() <= old.bases.items()
     if not is_same_image or definition_changes(spec, replace(spec, guest=new.spec.guest, env=new.spec.env)):

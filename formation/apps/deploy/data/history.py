@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from formation.apps.planning.contents import bind_mounts_of, copied_mounts, named_volumes_of, networks_of, services_of, specs_of
 from formation.apps.planning.observed import Observed, service_of
 from formation.compose import names
 from formation.compose.definition import AppDefinition, ServiceDefinition
 from formation.compose.history import History
 from formation.compose.mapping.grouping.container import with_former_rights
 from formation.compose.network_table import NetworkTable
-from formation.core.app import AppRelease, Outcome, is_auxiliary, was_reverted
+from formation.core.app import AppRelease, Outcome, ServiceRelease, is_auxiliary, was_reverted
 from formation.core.spec import VmSpec
 
 _DIGESTED = re.compile(r".*-[a-z2-7]{6}")
@@ -30,38 +31,46 @@ def has_run(release: AppRelease) -> bool:
 def history_of(observed: Observed) -> History:
     """Return the decisions that still hold. A reverted release yields to every other."""
     volumes = frozenset(observed.own_volumes)
-    services = [service for release in sorted(observed.releases, key=has_run) for service in release.services]
-    recorded = (each for service in services for each in service.bind_mounts or ())
+    services = services_of(sorted(observed.releases, key=has_run))
+    recorded = [each for each in bind_mounts_of(services) if not each.volume or each.volume in volumes]
     newest = {service.name: service for service in services}
     return dataclasses.replace(
         _layout_of(observed),
-        bind_mounts=tuple(replace(each, digest="") for each in recorded if not each.volume or each.volume in volumes),
+        bind_mounts=tuple(replace(each, digest="") for each in recorded),
         volumes=volumes,
-        unrecorded_copies=frozenset(
-            (service.name, mount.path)
-            for service in newest.values()
-            if service.bind_mounts is UNSET and service.spec.guest
-            for mount in service.spec.guest.copied
-        ),
+        unrecorded_copies=frozenset(_unrecorded_copies(newest.values())),
         older_nodes=observed.nodes_without_sizing,
-        networks=_networks_of(observed),
+        networks=_network_table(observed),
     )
 
 
-def _networks_of(observed: Observed) -> NetworkTable:
-    """`down` has deleted those of the app's own networks that were empty, so one of that name is another network."""
+def _unrecorded_copies(services: Iterable[ServiceRelease]) -> Iterator[tuple[str, str]]:
+    """Yield the service and the path of each copied mount that was deployed without a record of bind mounts."""
+    for service in services:
+        if service.bind_mounts is UNSET:
+            for mount in copied_mounts(service.spec):
+                yield service.name, mount.path
+
+
+def _network_table(observed: Observed) -> NetworkTable:
+    """Return the account's networks, with those that the app has joined.
+
+    `down` has deleted those of the app's own networks that were empty, so one of that name is another network.
+    """
     if not observed.releases:
         return observed.network_table
     release = observed.applied or observed.releases[-1]
-    specs = [each.spec for each in release.services] + [vm.spec for vm in observed.members()]
-    joined = {name for spec in specs for name in spec.networks}
-    in_use = {name for vm in observed.vms.values() for name in vm.spec.networks}
+    joined = networks_of(specs_of(release.services) + [vm.spec for vm in observed.members()])
+    in_use = networks_of(vm.spec for vm in observed.vms.values())
     joined -= set(release.networks).intersection(observed.network_table.docker_names) - in_use
     return dataclasses.replace(observed.network_table, joined=frozenset(joined), is_unrecorded=observed.project_names is None)
 
 
 def _layout_of(observed: Observed) -> History:
-    """The newest release counts even if it is unfinished, so that `up` completes an interrupted regrouping."""
+    """Return which services are containers and which have VMs.
+
+    The newest release counts even if it is unfinished, so that `up` completes an interrupted regrouping.
+    """
     releases = list(filter(has_run, observed.releases))
     newest = releases[-1].services if releases else ()
     specs = {service_of(vm.spec): vm.spec for vm in observed.members()} | {each.name: each.spec for each in newest}
@@ -97,21 +106,26 @@ def as_deployed(
     if app.with_history is None or history == History():
         return app
     fresh, mapped = app.with_history(History()), app.with_history(history)
-    given, loaded = {each.name: each for each in app.services}, {each.name: each for each in fresh.services}
-    services = [
-        _with_changes(each, loaded[each.name], given[each.name]) if each.name in loaded else each
-        for each in mapped.services
-        if each.name in given or each.name not in loaded
-    ]
+    given = {each.name: each for each in app.services}
+    loaded = {each.name: each for each in fresh.services}
+    services = []
+    for service in mapped.services:
+        if service.name not in loaded:
+            services.append(service)
+        elif service.name in given:
+            services.append(_with_changes(service, loaded[service.name], given[service.name]))
     left_out = [name for name in app.inactive_services if name not in fresh.inactive_services]
     services = [each for each in services if each.name not in left_out]
     known = {*loaded, *(each.name for each in services)}
+    added_services = [each for name, each in given.items() if name not in known]
+    added_volumes = [each for each in app.volumes if each not in (*fresh.volumes, *mapped.volumes)]
+    added_networks = [each for each in app.networks if each not in (*fresh.networks, *mapped.networks)]
     return dataclasses.replace(
         app,
-        services=(*services, *(each for name, each in given.items() if name not in known)),
+        services=(*services, *added_services),
         app_vm=mapped.app_vm,
-        volumes=(*mapped.volumes, *(each for each in app.volumes if each not in (*fresh.volumes, *mapped.volumes))),
-        networks=(*mapped.networks, *(each for each in app.networks if each not in (*fresh.networks, *mapped.networks))),
+        volumes=(*mapped.volumes, *added_volumes),
+        networks=(*mapped.networks, *added_networks),
         external_networks=mapped.external_networks,
         docker_networks=mapped.docker_networks,
         inactive_services=(*mapped.inactive_services, *left_out),
@@ -134,14 +148,14 @@ def path_volumes(observed: Observed, *, named: Collection[str] = ()) -> dict[str
     Args:
       named: volumes that are known to be named ones.
     """
-    services = [service for release in observed.releases for service in release.services]
+    services = observed.released_services
     paths: dict[str, dict[str, None]] = {}
-    for each in (each for service in services for each in service.bind_mounts or () if each.volume):
-        paths.setdefault(each.volume, {})[each.source] = None
-    others = {*named, *(name for each in services if each.bind_mounts is not UNSET for name in each.spec.named_volumes)}
-    others |= {
-        names.anonymous_volume_name(observed.name, each.name, volume.path) for each in services for volume in each.spec.volumes
-    }
+    for mount in bind_mounts_of(services):
+        if mount.volume:
+            paths.setdefault(mount.volume, {})[mount.source] = None
+    others = {*named, *named_volumes_of(each.spec for each in services if each.bind_mounts is not UNSET)}
+    for service in services:
+        others.update(names.anonymous_volume_name(observed.name, service.name, each.path) for each in service.spec.volumes)
     prefix = names.slug(observed.name[:6])
 
     def may_be_path(name: str) -> bool:

@@ -29,7 +29,7 @@ def kept_roots(target: Target, sources: Mapping[str, Source], observed: Observed
         source = sources.get(service.name)
         if source is None or service.spec.runs_in or service.name in target.recreated:
             continue
-        specs = (vm.spec for vm in observed.members(service.name) if not vm.spec.stands_in_for)
+        specs = [vm.spec for vm in observed.regular_members(service.name)]
         upgraded = [_with_new_effects(spec, service, source, observed) for spec in specs if needs_restart(spec, service.spec)]
         if upgraded and not any(needs_restart(spec, service.spec) for spec in upgraded):
             kept.add(service.name)
@@ -41,7 +41,7 @@ def _with_new_effects(has: VmSpec, wanted: ServiceRelease, source: Source, obser
         has = replace(has, secrets=wanted.spec.secrets)
     if _former_options(has) == _former_options(wanted.spec):
         has = replace(has, guest=wanted.spec.guest)
-    deployed = (each for release in observed.releases for each in release.services if images_of(each.spec) == images_of(has))
+    deployed = (each for each in observed.released_services if images_of(each.spec) == images_of(has))
     if any((each.bases, each.copied) == (wanted.bases, source.copies.layer_digest_without_modules) for each in deployed):
         has = replace(has, **image_fields(images_of(wanted.spec)))
     return has

@@ -7,10 +7,12 @@ the mapping of the files has made of it.
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 
 from formation.apps.deploy.data.history import has_run, path_volumes
+from formation.apps.planning.contents import services_of
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Target
 from formation.compose.names import is_data_volume
@@ -49,25 +51,37 @@ def data_questions(target: Target, observed: Observed, *, moved: Collection[str]
       moved: the volumes and shares whose files the plan moves to their new place.
     """
     releases = [release for release in observed.releases if has_run(release)]
-    before = {service.name: service for release in releases for service in release.services}
+    before = {service.name: service for service in services_of(releases)}
     last = {service.name for service in releases[-1].services} if releases else set()
     views = {service.name: _view(service.spec) for service in target.services}
     gone = [old for name, old in before.items() if name not in views and name not in target.untouched]
-    for new in (service for service in target.services if service.name not in target.untouched):
+
+    def lost_by(new: ServiceRelease) -> Iterator[tuple[ServiceRelease, str, _Files]]:
+        """Yield each path at which a service lacks the files that it, or its predecessor, had there."""
+        view = views[new.name]
         if new.name in before:
-            lost = [(before[new.name], *each) for each in _lost(_view(before[new.name].spec), views[new.name])]
-        else:
-            # It may be a renamed service, if nobody else takes that one's data.
-            lost = [
-                (old, path, files)
-                for old in gone
-                for path, files in _lost(_view(old.spec), views[new.name])
-                if not any(each.contains(files) for view in views.values() for each in view.values())
-                and (_repository(old) == _repository(new) or (old.name in last and _at(views[new.name], path) is not None))
-            ]
-        for old, path, files in lost:
+            for path, files in _lost(_view(before[new.name].spec), view):
+                yield before[new.name], path, files
+            return
+        # It may be a renamed service, if nobody else takes that one's data.
+        for old in gone:
+            for path, files in _lost(_view(old.spec), view):
+                if _is_mounted(files, views.values()):
+                    continue
+                has_same_path = old.name in last and _at(view, path) is not None
+                if _repository(old) == _repository(new) or has_same_path:
+                    yield old, path, files
+
+    for new in target.active_services:
+        for old, path, files in lost_by(new):
             if files.store not in moved and _may_have_data(files, observed):
                 yield _question(new.name, old, path, files, observed, is_hidden=path not in _view(old.spec))
+
+
+def _is_mounted(files: _Files, views: Iterable[_View]) -> bool:
+    """Whether any of these services has the files within one of its mounts."""
+    mounts = chain.from_iterable(view.values() for view in views)
+    return any(mount.contains(files) for mount in mounts)
 
 
 def _view(spec: VmSpec) -> _View:
@@ -111,16 +125,20 @@ def _lost(old: _View, new: _View) -> Iterator[tuple[str, _Files]]:
             continue
         for inner in sorted(each for each in new if each.startswith(f"{moved_to}/")):
             former = path + inner.removeprefix(moved_to)
-            if (covered := _at(old, former)) is not None and had.contains(covered) and covered != new[inner]:
+            covered = _at(old, former)
+            if covered is not None and had.contains(covered) and covered != new[inner]:
                 yield former, covered
 
 
 def _may_have_data(files: _Files, observed: Observed) -> bool:
-    """Version 0.2.0 gave a read-only mount of an empty directory a volume, which nobody can have written to."""
+    """Whether a service may have written to these files.
+
+    Version 0.2.0 gave a read-only mount of an empty directory a volume, which nobody can have written to.
+    """
     if files.is_share or files.store not in observed.volumes:
         return files.is_share
-    specs = (service.spec for release in observed.releases for service in release.services)
-    is_written = any(each.name == files.store and not each.is_read_only for spec in specs for each in spec.volumes)
+    volumes = chain.from_iterable(service.spec.volumes for service in observed.released_services)
+    is_written = any(each.name == files.store and not each.is_read_only for each in volumes)
     return is_written or is_data_volume(files.store) or files.store not in path_volumes(observed)
 
 
@@ -140,7 +158,7 @@ def _question(name: str, old: ServiceRelease, path: str, files: _Files, observed
     if is_hidden:
         return f"{subject}, {stays}, below the new mount"
     mount = f"list {path} under volumes, and add `x-formation: {{mounts: {{{path}: {{volume: {files.store}}}}}}}`"
-    is_whole = files.subpath.count("/") <= is_data_volume(files.store) and not any(
-        each.is_file and each.volume == files.store for each in old.bind_mounts or ()
-    )
-    return f"{subject}, {stays} (to keep using it, undo the edit{f', or {mount}' if is_whole else ''})"
+    has_single_files = any(each.is_file and each.volume == files.store for each in old.bind_mounts or ())
+    is_whole = files.subpath.count("/") <= is_data_volume(files.store) and not has_single_files
+    alternative = f", or {mount}" if is_whole else ""
+    return f"{subject}, {stays} (to keep using it, undo the edit{alternative})"

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from formation.apps.engine.session import AppSession
+from formation.apps.planning.contents import named_volumes_of
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Target
 from formation.client.volumes import Volumes
@@ -16,13 +17,18 @@ from formation.client.volumes import Volumes
 def orphan_questions(session: AppSession, target: Target, observed: Observed, *, shown: Target | None = None) -> Iterator[str]:
     """Yield a question for each such volume, except those of a target that was already `shown`."""
     names = {*target.volumes, *target.external_volumes}
-    names -= {name for vm in observed.vms.values() if vm.is_up for name in vm.spec.named_volumes}
-    names -= {*shown.volumes, *shown.external_volumes} if shown else set()
-    if not names or not (orphans := Volumes(session.api, lambda: session.signer).orphans()):
+    names -= named_volumes_of(vm.spec for vm in observed.vms.values() if vm.is_up)
+    if shown:
+        names -= {*shown.volumes, *shown.external_volumes}
+    if not names:
+        return
+    orphans = Volumes(session.api, lambda: session.signer).orphans()
+    if not orphans:
         return
     known = {row["name"]: row for row in session.volumes()}
     for name in sorted(names):
-        volume, found = known.get(name), [row for row in orphans if name in row["disks"]]
+        volume = known.get(name)
+        found = [row for row in orphans if name in row["disks"]]
         if any(volume and row["id"] == volume["disk_id"] for row in found):
             continue
         # Beside a volume with data, a file without a VM is one that the owner has replaced.

@@ -9,6 +9,7 @@ import hmac
 import os
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 
 from msgspec import structs
@@ -42,11 +43,13 @@ def plan_outside_paths(app: AppDefinition, observed: Observed, key: KeyPair) -> 
 
 
 def _outside_files(app: AppDefinition) -> list[Path]:
-    return list(dict.fromkeys(path for service in app.services for path in service.outside_files))
+    paths = chain.from_iterable(service.outside_files for service in app.services)
+    return list(dict.fromkeys(paths))
 
 
 def _outside_paths(app: AppDefinition, directory: Path) -> Iterator[Path]:
-    root, paths = resolved(directory), list(app.named_paths)
+    root = resolved(directory)
+    paths = list(app.named_paths)
     for service in app.services:
         paths += (each.source for each in service.copied)
         paths += (resolved(root / each.source) for each in service.bind_mounts if each.kind is MountKind.DATA)

@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from itertools import chain, combinations, islice, product
 from pathlib import Path, PurePosixPath
 
-from formation.apps.deploy.data.common_paths import PathUse
+from formation.apps.deploy.data.common_paths import PathUse, tied_node_id
 from formation.apps.deploy.data.folder_names import has_state_name, is_in_state_directory, is_library_name
 from formation.apps.planning.observed import Observed
-from formation.compose.definition import AppDefinition
+from formation.compose.definition import AppDefinition, ServiceDefinition
 from formation.compose.mapping.known_images import is_database
 from formation.core.errors import UsageError
 from formation.core.files.user_file import open_user_file
@@ -78,7 +78,9 @@ def shared_database_notes(app: AppDefinition, observed: Observed, others: Sequen
       is_local: whether this machine's paths are the node's.
     """
     own = list(_own_uses(app))
-    known = {each.path for each in others}.union(*((use.source, *use.source.parents) for use in own))
+    known = {each.path for each in others}
+    for use in own:
+        known.update([use.source], use.source.parents)
     pairs: dict[Path, list[tuple[FolderUse, FolderUse]]] = {}
     for first, second in chain(combinations(own, 2), product(own, _other_uses(app, observed, known))):
         outer, inner = sorted((first.source, second.source))
@@ -86,7 +88,7 @@ def shared_database_notes(app: AppDefinition, observed: Observed, others: Sequen
         if is_apart and inner.is_relative_to(outer) and (first.is_written or second.is_written):
             pairs.setdefault(inner, []).append((first, second))
     notes = (_note(path, found, _examine(path) if is_local else _Content()) for path, found in sorted(pairs.items()))
-    return list(dict.fromkeys(filter(None, notes)))
+    return list(dict.fromkeys(note for note in notes if note))
 
 
 def lone_database_notes(app: AppDefinition) -> list[str]:
@@ -106,19 +108,24 @@ def lone_database_notes(app: AppDefinition) -> list[str]:
 
 def _own_uses(app: AppDefinition) -> Iterator[FolderUse]:
     for service in app.services:
-        name, scaling = service.fields["name"], service.fields.get("scaling")
-        # Two replicas stand for any number.
-        vms = [""] if service.container is not None else [name, f"{name}/2"] if scaling and scaling.replicas_max > 1 else [name]
-        for vm, folder in product(vms, service.folders):
+        for vm, folder in product(_vms_of(service), service.folders):
             yield FolderUse(
-                service=name,
+                service=service.fields["name"],
                 vm=vm,
-                node_id=service.fields.get("require", {}).get(NODE_ID_LABEL, ""),
+                node_id=tied_node_id(service),
                 source=folder.source,
                 path=folder.path,
                 is_written=not folder.is_read_only,
                 is_server=is_database(service.image.rpartition("/")[2].partition(":")[0]),
             )
+
+
+def _vms_of(service: ServiceDefinition) -> list[str]:
+    """Return a key for each VM that a service runs in. The app VM's is empty, and two replicas stand for any number."""
+    if service.container is not None:
+        return [""]
+    name, scaling = service.fields["name"], service.fields.get("scaling")
+    return [name, f"{name}/2"] if scaling and scaling.replicas_max > 1 else [name]
 
 
 def _other_uses(app: AppDefinition, observed: Observed, known: set[Path]) -> Iterator[FolderUse]:
@@ -127,7 +134,9 @@ def _other_uses(app: AppDefinition, observed: Observed, known: set[Path]) -> Ite
         # A sealed clone writes only to its own disk.
         if spec.app_name == app.name or spec.is_app_vm or spec.is_sealed:
             continue
-        for share in (each for each in spec.shares if each.name in sources):
+        for share in spec.shares:
+            if share.name not in sources:
+                continue
             yield FolderUse(
                 service=spec.name,
                 vm=spec.runs_in or spec.name,
@@ -142,7 +151,7 @@ def _note(path: Path, pairs: Sequence[tuple[FolderUse, FolderUse]], content: _Co
     at_risk = [pair for pair in pairs if content.database or _may_get_database(path, pair, content)]
     if not at_risk:
         return ""
-    services = sorted({use.service for pair in at_risk for use in pair})
+    services = sorted({use.service for use in chain.from_iterable(at_risk)})
     who = format_names(services, count_max=_NAMED_COUNT_MAX) if len(services) > 1 else f"the replicas of {services[0]}"
     what = f"the database {content.database}" if content.database else f"a database in {path}"
     return (
@@ -154,12 +163,12 @@ def _note(path: Path, pairs: Sequence[tuple[FolderUse, FolderUse]], content: _Co
 def _may_get_database(path: Path, pair: tuple[FolderUse, FolderUse], content: _Content) -> bool:
     writers = [use for use in pair if use.is_written]
     targets = [use.path_of(path) for use in writers]
-    is_state = any(use.is_server for use in writers) or any(
-        has_state_name(each) or is_in_state_directory(each) for each in targets
-    )
+    has_state_target = any(has_state_name(each) or is_in_state_directory(each) for each in targets)
+    is_state = has_state_target or any(use.is_server for use in writers)
     if os.path.isfile(path):
         return has_state_name(str(path)) or is_in_state_directory(str(path))
-    is_named_library = any(is_library_name(name) for name in (*path.parts[-2:], *(use.path_of(path) for use in pair)))
+    names = [*path.parts[-2:], *(use.path_of(path) for use in pair)]
+    is_named_library = any(is_library_name(name) for name in names)
     is_mostly_library = 2 * content.library_file_count > content.file_count
     if content.file_count >= TELLING_COUNT_MIN and is_mostly_library:
         return False
@@ -170,10 +179,13 @@ def _examine(top: Path) -> _Content:
     """Look at the entries that are nearest to the top. Links are not followed."""
     if os.path.isfile(top):
         return _Content(top if _is_database_file(top) else None)
-    waiting, left_count, names = deque([top]), EXAMINED_COUNT_MAX, list[str]()
+    waiting = deque([top])
+    left_count = EXAMINED_COUNT_MAX
+    names: list[str] = []
     while waiting and left_count > 0:
         entries: list[os.DirEntry[str]] = []
-        with suppress(OSError), os.scandir(directory := waiting.popleft()) as listing:
+        directory = waiting.popleft()
+        with suppress(OSError), os.scandir(directory) as listing:
             entries = sorted(islice(listing, DIRECTORY_ENTRY_COUNT_MAX), key=lambda entry: entry.name)
         left_count -= len(entries) + 1
         if database_directories(os.fsencode(entry.name) for entry in entries):
@@ -190,7 +202,8 @@ def _examine(top: Path) -> _Content:
 
 def _is_database_file(path: Path) -> bool:
     with suppress(OSError, UsageError):
-        if (size := path.stat().st_size) and not size % _PAGE_SIZE_MIN_BYTES:
+        size = path.stat().st_size
+        if size and not size % _PAGE_SIZE_MIN_BYTES:
             with open_user_file(path, hint="") as file:
                 head = file.read(_HEAD_SIZE_BYTES)
             return any(head.startswith(signature, offset) for offset, signature in _SIGNATURES.items())

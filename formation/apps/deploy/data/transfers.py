@@ -14,6 +14,7 @@ from formation.apps.deploy.data.history import has_run
 from formation.apps.engine.guest_trees import running_tree
 from formation.apps.engine.kept_edits import unapplied_edits
 from formation.apps.engine.session import AppSession
+from formation.apps.planning.contents import bind_mounts_of, copied_mounts, named_volumes_of, services_of, specs_of
 from formation.apps.planning.observed import Observed, has_failed
 from formation.apps.planning.steps import FetchData, Problem, SendData, Target
 from formation.client.trees.guest import GuestTree, Merge, Prefer
@@ -48,13 +49,13 @@ class Transfers:
     def added_to(self, target: Target, *, may_delete: bool) -> Target:
         """Return the target with these transfers, and with the digests of the local files."""
 
+        def with_digest(mount: BindMount) -> BindMount:
+            return replace(mount, digest=self.digests.get(replace(mount, digest=""), mount.digest))
+
         def digested(service: ServiceRelease) -> ServiceRelease:
             if service.name in target.untouched or not service.bind_mounts:
                 return service
-            records = (
-                replace(each, digest=self.digests.get(replace(each, digest=""), each.digest)) for each in service.bind_mounts
-            )
-            return replace(service, bind_mounts=tuple(records))
+            return replace(service, bind_mounts=tuple(map(with_digest, service.bind_mounts)))
 
         return dataclasses.replace(
             target,
@@ -78,13 +79,16 @@ def plan_transfers(
     if app.directory is None:
         return transfers
     directory = resolved(app.directory)
-    active = [service for service in target.services if service.name not in target.untouched]
-    records = dict.fromkeys(replace(each, digest="") for service in active for each in service.bind_mounts or ())
-    earlier = {each.source: each for release in observed.releases if has_run(release) for each in _records(release.services)}
-    stored = [each for each in (*earlier.values(), *_records(target.services)) if each.volume or each.kind is MountKind.HOST]
-    attached = {name for service in active for name in service.spec.named_volumes}
+    active = target.active_services
+    records = dict.fromkeys(replace(each, digest="") for each in bind_mounts_of(active))
+    releases = [release for release in observed.releases if has_run(release)]
+    earlier = {each.source: each for each in bind_mounts_of(services_of(releases))}
+    known = [*earlier.values(), *bind_mounts_of(target.services)]
+    stored = [each for each in known if each.volume or each.kind is MountKind.HOST]
+    attached = named_volumes_of(specs_of(active))
     for record in records:
-        path, old = resolved(directory / record.source), earlier.get(record.source)
+        path = resolved(directory / record.source)
+        old = earlier.get(record.source)
         excluded = _excluded(path, directory, stored, observed.volumes.keys() | target.volumes.keys())
         if record.kind is MountKind.HOST and old is not None and old.volume in observed.volumes:
             _plan_fetch(transfers, old, path, excluded, observed)
@@ -108,15 +112,17 @@ def plan_transfers(
             f"what services write to {format_names(new, count_max=_NAMED_COUNT_MAX)} stays in volumes, with backups, and does "
             "not appear on this machine; for a live directory, set its mount to `host` in x-formation.mounts"
         )
-    for vm in (vm for service in active for vm in observed.members(service.name) if vm.is_up):
-        may_sleep = observed.enclosing(vm).spec.sleep_after_s
-        if not may_sleep and vm.spec.guest and any(each.volume for each in vm.spec.guest.copied):
-            transfers.notes += unapplied_edits(session.api, session.signer, vm.record.vm_id)
+    for service in active:
+        transfers.notes += _unapplied_edit_notes(session, service.name, observed)
     return transfers
 
 
-def _records(services: Sequence[ServiceRelease]) -> Iterator[BindMount]:
-    return (each for service in services for each in service.bind_mounts or ())
+def _unapplied_edit_notes(session: AppSession, service: str, observed: Observed) -> Iterator[str]:
+    """Ask a service's running guests for the edits that they have not applied. One that may be asleep is not woken."""
+    for vm in observed.members(service):
+        may_sleep = observed.enclosing(vm).spec.sleep_after_s
+        if vm.is_up and not may_sleep and any(mount.volume for mount in copied_mounts(vm.spec)):
+            yield from unapplied_edits(session.api, session.signer, vm.record.vm_id)
 
 
 def _excluded(path: Path, directory: Path, stored: Sequence[BindMount], volumes: Collection[str]) -> tuple[str, ...]:
@@ -129,7 +135,8 @@ def _excluded(path: Path, directory: Path, stored: Sequence[BindMount], volumes:
 
 def _plan_fetch(transfers: Transfers, old: BindMount, path: Path, excluded: tuple[str, ...], observed: Observed) -> None:
     """Plan to fetch a volume's changes into the host folder. Without a VM that has the volume, the user is asked instead."""
-    if (vm := observed.vm_by_id(observed.volumes[old.volume].vm_id)) is not None and vm in observed.members():
+    vm = observed.vm_by_id(observed.volumes[old.volume].vm_id)
+    if vm is not None and vm in observed.members():
         transfers.fetches.append(
             FetchData(name=vm.spec.name, mount=old, destination=str(path), excluded=excluded, prefer=transfers.prefer)
         )
@@ -140,7 +147,8 @@ def _plan_fetch(transfers: Transfers, old: BindMount, path: Path, excluded: tupl
 def _plan_send(transfers: Transfers, session: AppSession, record: BindMount, local: LocalTree, observed: Observed) -> None:
     if not local.exists or (local.is_empty and not record.subpath):
         return
-    tree, is_sent = running_tree(session, record.volume, record.subpath, observed), _was_sent(record, transfers, observed)
+    tree = running_tree(session, record.volume, record.subpath, observed)
+    is_sent = _was_sent(record, transfers, observed)
     vm = observed.vm_by_id(observed.volumes[record.volume].vm_id) if record.volume in observed.volumes else None
     # The guest knows best, but one that may be asleep is not woken for this.
     if is_sent and (tree is None or (vm is not None and vm.spec.sleep_after_s)):
@@ -152,7 +160,8 @@ def _plan_send(transfers: Transfers, session: AppSession, record: BindMount, loc
         if is_sent:
             return
     if tree is not None and merge is not None and not _check(transfers, record, merge):
-        transfers.stale += [(tree, local)] if merge.is_record_stale and not merge.conflicts else []
+        if merge.is_record_stale and not merge.conflicts:
+            transfers.stale.append((tree, local))
         return
     if merge is not None and not merge.is_first:
         text = f"edits of {record.source}"
@@ -192,7 +201,7 @@ def _was_sent(record: BindMount, transfers: Transfers, observed: Observed) -> bo
         return False
     newest = observed.releases[-1]
     is_complete = newest.outcome is not Outcome.APPLYING and not has_failed(newest) and not newest.rollback_of
-    return is_complete and replace(record, digest=transfers.digests[record]) in _records(newest.services)
+    return is_complete and replace(record, digest=transfers.digests[record]) in bind_mounts_of(newest.services)
 
 
 def _names(record: BindMount, paths: Sequence[str], template: str) -> str:

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 
+from formation.apps.deploy.data.common_paths import tied_node_id
 from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.backup.folders.choice import include_command, mounted_folders
@@ -17,7 +19,7 @@ from formation.client.backups.folders import folder_choices, has_folder_target, 
 from formation.client.intents import Account
 from formation.compose.definition import AppDefinition, HostFolder
 from formation.core.errors import FormationError
-from formation.core.share import NODE_ID_LABEL, folder_share_name
+from formation.core.share import folder_share_name
 from formation.core.units import format_size
 
 
@@ -31,13 +33,17 @@ class FolderBackups:
 
 def plan_folder_backups(session: AppSession, app: AppDefinition, observed: Observed) -> FolderBackups:
     """Plan for an app whose services are tied to their nodes. Nothing is changed."""
-    choices, added, notes = folder_choices(session.api, session.owner), [], []
-    earlier = [each for release in observed.releases for each in mounted_folders(release)]
-    mounted, written = {each.share for each in earlier}, {each.share for each in earlier if not each.is_read_only}
+    choices = folder_choices(session.api, session.owner)
+    earlier = list(chain.from_iterable(mounted_folders(release) for release in observed.releases))
+    mounted = {each.share for each in earlier}
+    written = {each.share for each in earlier if not each.is_read_only}
+    added = []
+    notes = []
     for node_id, folder in _each_once(app):
         path, share = str(folder.source), folder_share_name(folder.source)
         if share in choices:
-            notes += [] if choices[share] else [f"{path} is left out of backups"]
+            if not choices[share]:
+                notes.append(f"{path} is left out of backups")
             continue
         # The kind of a host file decides whether it is backed up.
         if folder.is_file or (folder.is_read_only and share in mounted):
@@ -64,7 +70,9 @@ def size_text(found: FolderResult | None) -> str:
 
 def _each_once(app: AppDefinition) -> Iterator[tuple[str, HostFolder]]:
     """Yield each folder with its node. It counts as writable if any service writes to it."""
-    uses = [(each.fields.get("require", {}).get(NODE_ID_LABEL, ""), folder) for each in app.services for folder in each.folders]
+    uses = []
+    for service in app.services:
+        uses += [(tied_node_id(service), folder) for folder in service.folders]
     uses.sort(key=lambda use: (use[1].source, not use[1].is_read_only))
     yield from {folder.source: (node_id, folder) for node_id, folder in uses if node_id}.values()
 

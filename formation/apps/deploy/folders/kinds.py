@@ -11,10 +11,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
-from formation.apps.deploy.data.common_paths import PathUse
+from formation.apps.deploy.data.common_paths import PathUse, tied_node_id
 from formation.apps.deploy.data.folder_names import has_state_name, is_in_state_directory, is_library_name
 from formation.apps.deploy.folders.backups import measure_folder
 from formation.apps.engine.session import AppSession
+from formation.apps.planning.contents import specs_of
 from formation.apps.planning.observed import Observed
 from formation.backup.folders.choice import include_command
 from formation.backup.folders.messages import FolderResult
@@ -22,12 +23,15 @@ from formation.client.backups.folders import folder_choices, folder_kinds
 from formation.client.vm_request import nodes_older_than
 from formation.compose.definition import AppDefinition, HostFolder, ServiceDefinition
 from formation.compose.mapping.known_images import is_database
-from formation.core.share import NODE_ID_LABEL, folder_share_name
+from formation.core.share import folder_share_name
 from formation.core.spec.mirrors import GUESSED_STATE_SIZE_MAX_BYTES, FolderKind, mirror_of, written_host_paths
 from formation.core.units import format_names, format_size
 from formation.releases import Capability
 
 _NAMED_COUNT_MAX = 3
+
+_Use = tuple[ServiceDefinition, HostFolder]
+"""A service with its mount of a host folder."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,32 +92,38 @@ def plan_kinds(
     session: AppSession, app: AppDefinition, observed: Observed, others: Sequence[PathUse], *, may_ask: bool
 ) -> KindPlan:
     """Plan for an app whose services are tied to their nodes. Nothing is changed."""
-    had_mirror = any(mirror_of(service.spec) for release in observed.releases for service in release.services)
-    choices, uses = folder_choices(session.api, session.owner), _written_uses(app)
-    uses = {path: users for path, users in uses.items() if choices.get(folder_share_name(path), True)}
+    released_specs = specs_of(observed.released_services)
+    had_mirror = any(mirror_of(spec) for spec in released_specs)
+    choices = folder_choices(session.api, session.owner)
+    uses = {path: users for path, users in _written_uses(app).items() if choices.get(folder_share_name(path), True)}
     if not uses:
         return KindPlan(has_mirror=had_mirror)
     if nodes_older_than(Capability.MIRRORS.since, session.nodes()):
         note = f"state in host folders is protected like a volume once all nodes have version {Capability.MIRRORS.since}"
         return KindPlan(has_mirror=had_mirror, notes=(note,))
-    apart = {path for path, users in uses.items() if any(service.container is None for service, _ in users)}
-    files = {path for path, users in uses.items() if any(folder.is_file for _, folder in users)}
+    apart = {path for path, users in uses.items() if _has_own_vm(users)}
+    files = {path for path, users in uses.items() if _is_file(users)}
     notes = [_apart_note(path, is_file=path in files) for path in sorted(apart)]
     recorded = folder_kinds(session.api, session.owner)
-    kinds, decided = dict[str, FolderKind](), dict[Path, FolderKind]()
+    kinds: dict[str, FolderKind] = {}
+    decided: dict[Path, FolderKind] = {}
     for path in sorted(uses.keys() - apart):
-        share, why = folder_share_name(path), ""
-        kind, evidence = recorded.get(share), _evidence(path, uses[path], observed, others)
+        share = folder_share_name(path)
+        evidence = _evidence(path, uses[path], observed, others)
+        kind, why = recorded.get(share), ""
         if kind is None:
-            node_id = uses[path][0][0].fields.get("require", {}).get(NODE_ID_LABEL, "")
+            first_service, _ = uses[path][0]
+            node_id = tied_node_id(first_service)
             kind, why = guess_kind(dataclasses.replace(evidence, size=measure_folder(session, node_id, path)))
         elif kind is FolderKind.GUESSED_STATE and share in _written_by_others(observed):
             kind, why = guess_kind(evidence)
-        kinds |= {} if recorded.get(share) is kind else {share: kind}
+        if recorded.get(share) is not kind:
+            kinds[share] = kind
         # A mirror has the databases of a library, but nothing of a file that is no state.
-        decided |= {path: kind} if kind.is_state or path not in files else {}
+        if kind.is_state or path not in files:
+            decided[path] = kind
         notes.append(_note(path, kind, why, is_file=path in files))
-    earlier = written_host_paths(service.spec for release in observed.releases for service in release.services)
+    earlier = written_host_paths(released_specs)
     states = {folder_share_name(path): str(path) for path, kind in decided.items() if kind.is_state}
     if not decided or had_mirror or not earlier:
         return KindPlan(has_mirror=had_mirror or bool(decided), kinds=kinds, states=frozenset(states), notes=tuple(notes))
@@ -131,37 +141,51 @@ def plan_kinds(
     )
 
 
-def _written_uses(app: AppDefinition) -> dict[Path, list[tuple[ServiceDefinition, HostFolder]]]:
-    uses: dict[Path, list[tuple[ServiceDefinition, HostFolder]]] = {}
+def _written_uses(app: AppDefinition) -> dict[Path, list[_Use]]:
+    uses: dict[Path, list[_Use]] = {}
     for service in app.services:
-        for folder in (each for each in service.folders if not each.is_read_only):
-            uses.setdefault(folder.source, []).append((service, folder))
+        for folder in service.folders:
+            if not folder.is_read_only:
+                uses.setdefault(folder.source, []).append((service, folder))
     return uses
 
 
-def _evidence(
-    path: Path, users: Sequence[tuple[ServiceDefinition, HostFolder]], observed: Observed, others: Sequence[PathUse]
-) -> Evidence:
+def _has_own_vm(users: Sequence[_Use]) -> bool:
+    return any(service.container is None for service, _ in users)
+
+
+def _is_file(users: Sequence[_Use]) -> bool:
+    return any(folder.is_file for _, folder in users)
+
+
+def _evidence(path: Path, users: Sequence[_Use], observed: Observed, others: Sequence[PathUse]) -> Evidence:
     written = _written_by_others(observed)
     writers = {app for share, app in written.items() if share == folder_share_name(path)}
-    for use in (each for each in others if each.path.is_relative_to(path)):
-        if use.may_change if use.kind is None else folder_share_name(use.path) in written:
+    for use in others:
+        if not use.path.is_relative_to(path):
+            continue
+        is_writer = use.may_change if use.kind is None else folder_share_name(use.path) in written
+        if is_writer:
             writers.add(use.app)
+    readers = {use.app for use in others if use.path == path}
     return Evidence(
         path=path,
         targets=[folder.path for _, folder in users],
-        is_file=any(folder.is_file for _, folder in users),
+        is_file=_is_file(users),
         is_database=any(is_database(service.image) for service, _ in users),
         writers=sorted(writers),
-        readers=sorted({use.app for use in others if use.path == path}),
+        readers=sorted(readers),
     )
 
 
 def _written_by_others(observed: Observed) -> dict[str, str]:
     """Map each share that another app writes to, to that app."""
-    specs = (vm.spec for vm in observed.vms.values() if not vm.spec.clone_of)
-    others = ((spec.app.app, spec) for spec in specs if spec.app and spec.app.app != observed.name)
-    return {share: app for app, spec in others for share in written_host_paths([spec])}
+    writers: dict[str, str] = {}
+    for vm in observed.vms.values():
+        spec = vm.spec
+        if spec.app and spec.app.app != observed.name and not spec.clone_of:
+            writers |= dict.fromkeys(written_host_paths([spec]), spec.app.app)
+    return writers
 
 
 def _note(path: Path, kind: FolderKind, why: str, *, is_file: bool) -> str:

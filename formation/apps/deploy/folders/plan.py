@@ -9,6 +9,7 @@ import dataclasses
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from pathlib import Path
 
 from formation.api.apps import LIST_FOLDERS, OFFER_FOLDER, OfferResult, ShownFolders
@@ -16,6 +17,7 @@ from formation.apps.deploy.data.history import as_deployed
 from formation.apps.deploy.folders.backups import plan_folder_backups
 from formation.apps.deploy.folders.kinds import KindPlan
 from formation.apps.engine.session import AppSession
+from formation.apps.planning.contents import services_of
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Problem
 from formation.client.backups.folders import choose_folder, choose_kind
@@ -49,7 +51,7 @@ class FolderPlan:
     @property
     def pending(self) -> frozenset[str]:
         """The names of the shares that a placement preview should take as offered."""
-        return frozenset(folder_share_name(each.source) for service in self.app.services for each in service.folders)
+        return frozenset(folder_share_name(path) for path in _sources(self.app))
 
 
 def plan_folders(session: AppSession, app: AppDefinition, observed: Observed) -> FolderPlan:
@@ -85,7 +87,7 @@ def replaceable_folders(
     Such a directory is empty, and neither the files nor a release have given it a kind. No node offers it in any way, because
     it may have files there.
     """
-    labels = {label for each in observed.node_labels.values() for label in each}
+    labels = set(chain.from_iterable(observed.node_labels.values()))
     unoffered = frozenset(path for path in paths if share_label(folder_share_name(path), session.owner) not in labels)
     if not unoffered:
         return unoffered
@@ -98,7 +100,8 @@ def replaceable_folders(
 
 
 def _sources(app: AppDefinition) -> set[Path]:
-    return {folder.source for service in app.services for folder in service.folders}
+    folders = chain.from_iterable(service.folders for service in app.services)
+    return {folder.source for folder in folders}
 
 
 def offer_folders(session: AppSession, plan: FolderPlan) -> None:
@@ -129,23 +132,26 @@ class _Planner:
         if not (node_id := self._choose(service, before)):
             self.refused.update(each.source for each in service.folders)
             return service
-        name, paths = self._name(node_id), ", ".join(dict.fromkeys(str(each.source) for each in service.folders))
+        name = self._name(node_id)
+        paths = ", ".join(dict.fromkeys(str(each.source) for each in service.folders))
         if before not in ("", node_id):
             self.questions.append(f"{service.name} would use {paths} on {name}, no longer those on {self._name(before)}")
         self.notes.append(f"{service.name} runs only on {name}, where it uses {paths} in place")
         for folder in service.folders:
             known = self._needed.get((node_id, folder.source))
+            why_missing = self._missing.get(folder_share_name(folder.source))
             if not self._offers(node_id, (folder,)) and (known is None or known.is_read_only):
                 self._needed[node_id, folder.source] = folder
-            elif node_id == self._here and (why := self._missing.get(folder_share_name(folder.source))):
-                self.notes.append(f"{service.name} will wait for {folder.source}: {why}")
+            elif node_id == self._here and why_missing:
+                self.notes.append(f"{service.name} will wait for {folder.source}: {why_missing}")
         require = {**service.fields.get("require", {}), NODE_ID_LABEL: node_id}
         return dataclasses.replace(service, fields={**service.fields, "require": require})
 
     def check_offers(self) -> Iterator[HostFolder]:
         """Yield the offers that the user can make."""
         for (node_id, path), folder in self._needed.items():
-            name, access = self._name(node_id), "read" if folder.is_read_only else "write"
+            name = self._name(node_id)
+            access = "read" if folder.is_read_only else "write"
             command = offer_command(str(path), self._session.owner, is_read_only=folder.is_read_only)
             if node_id != self._here or not self._may_offer:
                 message = f"{name} does not give your account {access} access to {path}"
@@ -162,18 +168,18 @@ class _Planner:
                 continue
             creates = "creates and " if folder.is_new else ""
             self.questions.append(f"this {creates}gives the app {access} access to {path} on {name}")
-            self.notes += [f"{path}: {owners}"] if owners else []
+            if owners:
+                self.notes.append(f"{path}: {owners}")
             yield folder
 
     def _choose(self, service: ServiceDefinition, before: str) -> str:
         """Prefer the service's previous node, then this machine if it has the folders, then a node that offers them."""
         only_on = resolve_only_on(self._session.api, service.fields.get("only_on", ()))
         required = service.fields.get("require", {}).items()
-        usable = [
-            node_id
-            for node_id, labels in self._observed.node_labels.items()
-            if labels["hypervisor"] and permits(only_on, node_id) and required <= labels.items()
-        ]
+        usable = []
+        for node_id, labels in self._observed.node_labels.items():
+            if labels["hypervisor"] and permits(only_on, node_id) and required <= labels.items():
+                usable.append(node_id)
         if before in usable:
             return before
         offering = [node_id for node_id in usable if self._offers(node_id, service.folders)]
@@ -181,7 +187,8 @@ class _Planner:
         is_local = self._may_offer and not self._session.api.ssh and is_present
         if self._here in usable and (is_local or self._here in offering or not offering):
             return self._here
-        if len(choices := offering or usable) == 1:
+        choices = offering or usable
+        if len(choices) == 1:
             return choices[0]
         count = "several nodes" if choices else "no node"
         hint = "name one in its x-formation: `require: {node: NAME}`"
@@ -205,6 +212,6 @@ def _offer(session: AppSession, folder: HostFolder, *, is_preview: bool) -> Offe
 
 def _tied_node(observed: Observed, service: str) -> str:
     """Return the node whose folders a service uses, or used before the app was taken down."""
-    earlier = (each.spec for release in reversed(observed.releases) for each in release.services if each.name == service)
+    earlier = [each.spec for each in services_of(reversed(observed.releases)) if each.name == service]
     specs = [vm.spec for vm in observed.members(service)] or earlier
     return next((spec.require.get(NODE_ID_LABEL, "") for spec in specs), "")

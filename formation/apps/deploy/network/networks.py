@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 import msgspec
 
 from formation.apps.engine.session import AppSession
+from formation.apps.planning.contents import networks_of, specs_of
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Problem
 from formation.client.vms.networks import name_network, read_docker_names
@@ -38,15 +39,18 @@ class NetworkPlan:
 
 def plan_networks(app: AppDefinition, observed: Observed) -> NetworkPlan:
     """Plan for an app that has been mapped with its history. Nothing is changed."""
-    table, used = observed.network_table, {*app.networks, *app.external_networks, *observed.networks} - {DEFAULT_NETWORK}
+    table = observed.network_table
+    used = {*app.networks, *app.external_networks, *observed.networks} - {DEFAULT_NETWORK}
     own = {docker_name: name for docker_name, name in app.docker_networks.items() if name in used}
     for docker_name, name in own.items():
         table = table.with_name(name, docker_name)
     created = tuple(name for name in app.external_networks if name not in (DEFAULT_NETWORK, *observed.networks))
-    questions, notes = dict[str, Problem](), list(_merged(app, table))
+    questions: dict[str, Problem] = {}
+    notes = list(_merged(app, table))
     for docker_name in map(table.shown, created):
         # Earlier releases took that other network without a question, so a script cannot be asked one now.
-        if (other := network_name(docker_name)) in observed.networks and other not in created:
+        other = network_name(docker_name)
+        if other in observed.networks and other not in created:
             notes.append(
                 f"the external network {docker_name} is new, and is not {table.shown(other)}; "
                 f"to join that one, write `name: {table.shown(other)}`"
@@ -79,7 +83,7 @@ def prepare_networks(session: AppSession, plan: NetworkPlan, app: AppDefinition,
 def forget_names(session: AppSession, observed: Observed) -> None:
     """Remove the names of an app whose history has been deleted, and those of its networks that are gone."""
     table, projects = read_docker_names(session.api, session.owner)
-    used = {name for release in observed.releases for service in release.services for name in service.spec.networks}
+    used = networks_of(specs_of(observed.released_services))
     for name in sorted(used.intersection(table.docker_names) - table.existing):
         session.put(network_names_key(name), None)
     if observed.name in projects:
@@ -88,7 +92,8 @@ def forget_names(session: AppSession, observed: Observed) -> None:
 
 def _merged(app: AppDefinition, table: NetworkTable) -> Iterator[str]:
     for name in dict.fromkeys((*app.networks, *app.external_networks)):
-        if len(names := table.docker_names.get(name, ())) > 1:
+        names = table.docker_names.get(name, ())
+        if len(names) > 1:
             yield (
                 f"{' and '.join(names)} stay one network, as an earlier version has deployed them; "
                 "to separate them, give one of them another `name`"

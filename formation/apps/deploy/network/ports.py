@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import chain
 
 import msgspec
 
@@ -46,10 +47,13 @@ def port_notes(
       placement: the names of the nodes that may run each VM.
       freed: the ports, such as `80/tcp`, that a process on the connected node's machine will have given up.
     """
-    wanted = list(dict.fromkeys(each for service in target.services for each in _ports_of(service.spec)))[:CHECKED_COUNT_MAX]
+    all_ports = chain.from_iterable(_ports_of(service.spec) for service in target.services)
+    wanted = list(dict.fromkeys(all_ports))[:CHECKED_COUNT_MAX]
     if not wanted and not any(service.routes for service in target.services):
         return []
-    nodes, rows, notes = _check(session.api, wanted), session.nodes(), list[str]()
+    nodes = _check(session.api, wanted)
+    rows = session.nodes()
+    notes: list[str] = []
     for index, ports in enumerate(wanted):
         if nodes and nodes[0]["problems"][index] == IN_USE and f"{ports.host_port}/{ports.transport}" in freed:
             nodes[0]["problems"][index] = ""
@@ -63,7 +67,9 @@ def port_notes(
 
 def _ports_of(spec: VmSpec) -> Iterator[RelayedPorts]:
     for address, ports in (("", spec.publish), (_LOOPBACK, spec.local_ports)):
-        for port in (each for each in ports if each.host_port):
+        for port in ports:
+            if not port.host_port:
+                continue
             yield RelayedPorts(address=address, transport=port.transport, host_port=port.host_port, guest_port=port.guest_port)
     yield from relayed_ranges(spec)
 
@@ -86,10 +92,13 @@ def _unopened(
     service: ServiceRelease, wanted: Sequence[RelayedPorts], nodes: Sequence[CheckedNode], hosts: Collection[str]
 ) -> Iterator[str]:
     kept = {(port.transport, port.host_port) for port in service.node_ports or ()}
-    for ports in (each for each in _ports_of(service.spec) if each in wanted):
+    for ports in _ports_of(service.spec):
+        if ports not in wanted:
+            continue
         is_relayed = ports in relayed_ranges(service.spec)
         is_routed = ports.address != _LOOPBACK and (ports.transport, ports.host_port) not in kept
-        verdicts = [(node, why) for node in nodes if (why := node["problems"][wanted.index(ports)]) != NO_ADDRESS]
+        index = wanted.index(ports)
+        verdicts = [(node, node["problems"][index]) for node in nodes if node["problems"][index] != NO_ADDRESS]
         if is_relayed and not nodes:
             yield f"port {ports.host_text} opens only on nodes of your own, and the connected node is not one"
         elif nodes and not verdicts:
@@ -105,12 +114,13 @@ def _unopened(
 
 
 def _shared(service: ServiceRelease, target: Target, observed: Observed) -> Iterator[str]:
-    """`conflicts` rejects a port that two hypervisors would have."""
-    members = observed.members()
+    """Yield a note for each relayed port that another service has too. `conflicts` rejects a port of two hypervisors."""
     others = [each.spec for each in target.services if each.name != service.name]
-    others += [vm.spec for vm in observed.vms.values() if vm not in members]
+    others += [vm.spec for vm in observed.non_members()]
     for other in others:
         relayed = {*relayed_ranges(service.spec), *relayed_ranges(other)}
-        for ports in _ports_of(service.spec) if relayed else ():
+        if not relayed:
+            continue
+        for ports in _ports_of(service.spec):
             if any(ports.overlaps(each) and {ports, each} & relayed for each in _ports_of(other)):
                 yield f"{other.name} also has port {ports.host_text}, so at most one of them gets it; choose another port"

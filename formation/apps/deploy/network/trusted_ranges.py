@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import IPv4Network
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 
 from formation.apps.access.permissions import get_access
@@ -34,7 +34,9 @@ _PRIVATE_RULES = (
 
 def trusted_range_notes(session: AppSession, app: AppDefinition) -> Iterator[str]:
     """Yield a note for each setting that lists a range of Docker's, but not that of the mesh."""
-    found = [(service.name, *each) for service in app.services for each in trusted_ranges(service)]
+    found = []
+    for definition in app.services:
+        found += [(definition.name, place, networks) for place, networks in trusted_ranges(definition)]
     shown = get_access(session.api, session.owner, session.name) if found else None
     if shown is None or not shown["mesh_range"]:
         return
@@ -78,7 +80,8 @@ def _texts(service: ServiceDefinition) -> Iterator[tuple[str, str]]:
     for kind, values in (("variable", private.env), ("label", private.labels or {})):
         yield from ((f"the {kind} {name}", f"{name}={value}") for name, value in values.items())
     yield "its command", " ".join(private.args or (process and process.args) or ())
-    for path in (each for source in dict.fromkeys(service.bind_sources.values()) for each in _configuration_files(source)):
+    sources = dict.fromkeys(service.bind_sources.values())
+    for path in chain.from_iterable(_configuration_files(source) for source in sources):
         with suppress(OSError), path.open(errors="replace") as file:
             yield str(path), _COMMENT.sub("", file.read(FILE_SIZE_MAX_BYTES))
 
