@@ -113,13 +113,17 @@ def _is_overruled(event: Event, shown: SeparateView) -> bool:
 def _wanted_app_vms(shown: SeparateView) -> list[VmSpec]:
     """Return the app VM of the newest release, and of the one to which a failure goes back."""
     applied = [each for each in shown.app.releases if each.outcome is Outcome.APPLIED]
-    return [
-        each.spec for release in (shown.app.releases[-1], *applied[-1:]) for each in release.services if each.spec.is_app_vm
-    ]
+    specs = []
+    for release in (shown.app.releases[-1], *applied[-1:]):
+        specs += [each.spec for each in release.services if each.spec.is_app_vm]
+    return specs
 
 
 def _check_released(local: LocalNode, shown: SeparateView, names: Collection[str]) -> None:
     """A new VM could wait for a volume, but the running app VM cannot take one before its release."""
-    for volume in filter(None, (local.state.view.volume(shown.app.owner, name) for name in names)):
+    for name in names:
+        volume = local.state.view.volume(shown.app.owner, name)
+        if volume is None:
+            continue
         if volume.release or any(each.vm_id == shown.app_vm.vm_id for each in volume.releases):
             raise UnavailableError(f"volume {volume.name} has not been released yet", hint="run the command again")

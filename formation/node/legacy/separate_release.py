@@ -8,6 +8,7 @@ from pathlib import Path
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from formation.apps.planning.contents import shared_mounts
 from formation.apps.planning.regrouping import SERVER_SIZE, Regrouping
 from formation.apps.planning.release import Resolved, release_service
 from formation.compose.definition import Location
@@ -26,16 +27,27 @@ def separated(app: str, services: Sequence[ServiceRelease]) -> list[ServiceRelea
         image = {"digest": next(each.spec.image for each in services if each.spec.is_app_vm), "architecture": architecture}
         return release_service(server_service(app, Location(Path(), 0), SERVER_SIZE), Resolved(image=image))
 
-    held = {(each.spec.name, name) for each in services for name in named_disks([each.spec])}
-    app_vm_name = next((each.spec.name for each in services if each.spec.is_app_vm), "")
-    mounts = ((each.spec, mount) for each in services if each.spec.guest for mount in each.spec.guest.shared)
-    if any((app_vm_name if spec.runs_in else mount.server, mount.volume) not in held for spec, mount in mounts):
+    if not _has_all_volumes(services):
         return list(services)
     movable = [
         replace(each, required_vm=UNSET, may_start_first=each.may_start_first and not options_of(each.spec).network_of)
         for each in services
     ]
     return list(map(_as_if_with_nfs, Regrouping(movable).separate(new_server)))
+
+
+def _has_all_volumes(services: Sequence[ServiceRelease]) -> bool:
+    """Whether the app VM or the file server of a release has each volume that its services mount from it."""
+    held: set[tuple[str, str]] = set()
+    for service in services:
+        held.update((service.spec.name, name) for name in named_disks([service.spec]))
+    app_vm_name = next((each.spec.name for each in services if each.spec.is_app_vm), "")
+    for service in services:
+        for mount in shared_mounts(service.spec):
+            holder = app_vm_name if service.spec.runs_in else mount.server
+            if (holder, mount.volume) not in held:
+                return False
+    return True
 
 
 def _as_if_with_nfs(service: ServiceRelease) -> ServiceRelease:

@@ -7,7 +7,7 @@ and definitions back (`core.spec.layout`). Its other steps may concern only what
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -33,7 +33,8 @@ _SERVER_FIELDS = (*_POLICIES, "copies", "name", "app", "networks", "disk_gib", "
 
 def separate_view(local: LocalNode, app: AppRecord) -> SeparateView | None:
     """Return an app's view, unless the client must see its app VM to create, recover or delete it (`core.spec.legacy`)."""
-    view, apps, newest = local.state.view, local.state.replica.state.apps, app.releases[-1]
+    view, apps = local.state.view, local.state.replica.state.apps
+    newest = app.releases[-1]
     members = [vm for vm in view.vms() if vm.owner == app.owner and vm.spec.app and vm.spec.app.app == app.name]
     app_vm = next((vm for vm in members if vm.spec.is_app_vm), None)
     if app_vm is None:
@@ -92,8 +93,7 @@ class SeparateView:
     def _server(self) -> VmSpec | None:
         """Return the file server of the release in use, or else of the one to which a failure would go back."""
         applied = [each for each in self._latest_first if self.is_applying and each.outcome is Outcome.APPLIED]
-        specs = (each.spec for release in (self._latest_first[0], *applied[:1]) for each in release.services)
-        return next(filter(is_file_server, specs), None)
+        return next(filter(is_file_server, _specs_in([self._latest_first[0], *applied[:1]])), None)
 
     def rows(self, vm: VmRecord, shown: ShownVm, asked: Definition | None) -> Iterator[ShownVm]:
         """Yield the row of the app VM or of a container in the list of VMs, if it has one. See `OlderSteps.asked`."""
@@ -113,10 +113,13 @@ class SeparateView:
 
     def _as_vm(self, container: VmSpec, inherited: VmSpec, asked: Definition | None) -> VmSpec:
         """Each field is that of the closest release, unless the container really differs in it."""
-        actual, unshared = definition_of(container), unshared_volumes(container, [vm.spec for vm in self.members])
-        versions = [each.spec for release in self._latest_first for each in release.services if each.spec.app == container.app]
+        actual = definition_of(container)
+        unshared = unshared_volumes(container, [vm.spec for vm in self.members])
+        versions = [spec for spec in _specs_in(self._latest_first) if spec.app == container.app]
+        if asked and versions:
+            versions.insert(0, with_definition(versions[0], asked))
         compared = []
-        for each in [with_definition(versions[0], asked), *versions] if asked and versions else versions:
+        for each in versions:
             disks = mounted_volumes(container) if definition_of(each) == asked else unshared.union(each.named_volumes)
             # One account's invalid release must not break the list for all.
             with suppress(UsageError):
@@ -143,8 +146,17 @@ def separated_release(app: str, release: AppRelease) -> AppRelease:
     from formation.node.legacy.separate_release import separated
 
     services = tuple(map(to_older_service, separated(app, release.services)))
-    added = (name for each in services if is_file_server(each.spec) for name in each.spec.networks)
-    return replace(release, services=services, networks=tuple(sorted({*release.networks, *added})))
+    networks = set(release.networks)
+    for service in services:
+        if is_file_server(service.spec):
+            networks.update(service.spec.networks)
+    return replace(release, services=services, networks=tuple(sorted(networks)))
+
+
+def _specs_in(releases: Iterable[AppRelease]) -> Iterator[VmSpec]:
+    for release in releases:
+        for service in release.services:
+            yield service.spec
 
 
 def _as_server(app_vm: VmSpec, server: VmSpec) -> VmSpec:
