@@ -30,7 +30,8 @@ class StalledDataError(FormationError):
 
 def read_progress(session: AppSession, transfer_id: str) -> DataProgress | None:
     """Return the progress of an app's data. The connected node knows that of its own transfer before any VM reports it."""
-    if transfer_id and (progress := session.api.fetch(GET_BACKUP_TRANSFER, transfer_id)["progress"]):
+    progress = session.api.fetch(GET_BACKUP_TRANSFER, transfer_id)["progress"] if transfer_id else None
+    if progress:
         return progress
     return reported_progress(Observed(name=session.name, vms=session.vms()).members())
 
@@ -38,14 +39,16 @@ def read_progress(session: AppSession, transfer_id: str) -> DataProgress | None:
 def await_data(session: AppSession, report: Reporter, transfer_id: str, beat: Callable[[], None] = lambda: None) -> None:
     """Wait until an app has no incomplete disk. Raises `DamagedDataError` or `StalledDataError`."""
     started_s = moved_s = time.monotonic()
-    done_bytes, problem = -1, ""
+    done_bytes = -1
+    problem = ""
     for progress in poll(partial(read_progress, session, transfer_id), interval_s=POLL_S):
         if progress is None:
             return
         if progress["done_bytes"] != done_bytes:
             done_bytes, moved_s = progress["done_bytes"], time.monotonic()
         if progress["problem"] not in ("", problem):
-            report("warning", "", problem := progress["problem"])
+            problem = progress["problem"]
+            report("warning", "", problem)
         if progress["is_damaged"] and time.monotonic() - moved_s > DAMAGE_S_MAX:
             raise DamagedDataError(progress["problem"])
         if time.monotonic() - moved_s > STALL_S_MAX:

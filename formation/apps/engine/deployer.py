@@ -149,6 +149,11 @@ class Deployer:
                 self._leave_to_nodes(waiting)
             raise error
 
+    def _check_not_failing(self, service: str) -> None:
+        for vm in self._members(service):
+            if vm.is_current and vm.is_failing:
+                raise ServiceError(f"{vm.spec.name} has a problem: {vm.reason}")
+
     def _has_booted(self, service: str) -> bool:
         return any(vm.has_booted for vm in self._members(service))
 
@@ -168,9 +173,8 @@ class Deployer:
     def _service(self, service: ServicePlan) -> Wait:
         try:
             for awaited in self._each(service.steps, is_patient=self.is_first or not service.action.is_update):
-                for vm in self._members(service.name) if service.is_optional else ():
-                    if vm.is_current and vm.is_failing:
-                        raise ServiceError(f"{vm.spec.name} has a problem: {vm.reason}")
+                if service.is_optional:
+                    self._check_not_failing(service.name)
                 yield awaited
         except ServiceError as exc:
             if not service.is_optional:
@@ -276,7 +280,8 @@ class Deployer:
             self.session.submit(VmDesired(desired=Desired.RUNNING, generation=spec.generation + 1), vm_id)
 
     def _stop(self, name: str) -> Wait:
-        if (vm := self._waiter.vms.get(name)) is not None and vm.phase is VmPhase.STOPPING:
+        vm = self._waiter.vms.get(name)
+        if vm is not None and vm.phase is VmPhase.STOPPING:
             # A node rejects a stop in this phase, even if the VM is only restarting.
             yield from self._waiter.stopped(name, is_restart_enough=True)
         vm = self._waiter.vms.get(name)
@@ -288,18 +293,21 @@ class Deployer:
         yield from self._waiter.stopped(name)
 
     def _redefine(self, step: steps.RedefineVm) -> None:
-        vm, session = self._vm(step.spec.name), self.session
+        vm = self._vm(step.spec.name)
+        session = self.session
         trial_s = min(max(1, round(self._waiter.timeout_s(step.spec))), TRIAL_TIMEOUT_S_MAX) if step.has_trial else 0
         definition = definition_of(step.spec)
         redefine(session.api, session.signer, vm.record, definition, fresh_root=step.has_fresh_root, trial_timeout_s=trial_s)
         self._waiter.redefined.add(step.spec.name)
 
+    def _is_being_released(self, volume: str) -> bool:
+        return any(row["name"] == volume and row["state"] == "releasing" for row in self.session.volumes())
+
     def _attach(self, step: steps.AttachVolume) -> Wait:
-        name, deadline_s = step.volume.name, time.monotonic() + RELEASE_TIMEOUT_S
+        name = step.volume.name
+        deadline_s = time.monotonic() + RELEASE_TIMEOUT_S
         # After the deadline, the node's rejection names the cause.
-        while time.monotonic() < deadline_s and any(
-            (row["name"], row["state"]) == (name, "releasing") for row in self.session.volumes()
-        ):
+        while time.monotonic() < deadline_s and self._is_being_released(name):
             yield f"the release of volume {name}"
         self.session.submit(VolumeAttached(volume=step.volume), self._vm(step.name).record.vm_id)
 
@@ -345,7 +353,8 @@ class Deployer:
     def _delete(self, name: str) -> None:
         if name not in self._waiter.vms:
             return
-        vm, started_s = self._vm(name), time.monotonic()
+        vm = self._vm(name)
+        started_s = time.monotonic()
         # The aliases go first, because nothing would lead to them after an interruption.
         for network in self.session.networks():
             if any(each["target"] == vm.record.vm_id for each in network.get("aliases", ())):

@@ -53,7 +53,8 @@ class DataSteps:
 
     def send(self, step: SendData) -> Wait:
         """Merge the local files into a volume, or take back such a merge."""
-        started_s, source = time.monotonic(), step.mount.source
+        started_s = time.monotonic()
+        source = step.mount.source
         yield from self._open(step.name, step.mount.volume)
         if step.container and step.mount in self._effects.transferred:
             return None
@@ -80,7 +81,8 @@ class DataSteps:
 
     def fetch(self, step: FetchData) -> Wait:
         """Bring the services' changes back to this machine."""
-        started_s, source = time.monotonic(), step.mount.source
+        started_s = time.monotonic()
+        source = step.mount.source
         yield from self._open(step.name, step.mount.volume)
         vm = self._waiter.vms[step.name]
         with self._transfer(vm, source, started_s) as on_progress:
@@ -99,31 +101,37 @@ class DataSteps:
         return self._await_mount(name, volume) if self._vm(name).spec.is_app_vm else self._boot_without_service(name)
 
     def _await_mount(self, name: str, volume: str) -> Wait:
-        """Files that arrived before their volume would end up on the app VM's root disk."""
-        session, vm = self._session, self._vm(name)
-        vm_id, deadline_s = vm.record.vm_id, time.monotonic() + self._waiter.timeout_s(vm.spec)
+        """Wait until a volume is mounted. Files that arrived before it would end up on the app VM's root disk."""
+        session = self._session
+        vm = self._vm(name)
+        vm_id = vm.record.vm_id
+        deadline_s = time.monotonic() + self._waiter.timeout_s(vm.spec)
         check = Program(arguments=(BUSYBOX, "grep", "-qF", f" {mounted_at(vm.spec, volume)} ", "/proc/mounts"))
         if vm.needs_start:
             session.submit(maintenance.close_event(vm.record, Desired.RUNNING), vm_id)
         while time.monotonic() < deadline_s:
-            is_ready = (vm := self._vm(name)).is_current and maintenance.runs_commands(vm.record)
+            vm = self._vm(name)
+            is_ready = vm.is_current and maintenance.runs_commands(vm.record)
             if is_ready and not run_program(session.api, vm_id, check, permit=session.permit("vm.exec", vm_id)).status:
                 return
             yield f"{name} to mount volume {volume}"
         raise self._waiter.failure(vm, f"did not mount volume {volume}: {vm.record.status.rest or vm.reason or vm.phase}")
 
     def _boot_without_service(self, name: str) -> Wait:
-        vm, deadline_s = self._vm(name), time.monotonic() + maintenance.OPEN_TIMEOUT_S
+        vm = self._vm(name)
+        deadline_s = time.monotonic() + maintenance.OPEN_TIMEOUT_S
         if maintenance.is_open(vm.record) and not vm.has_ended:
             return
         event = maintenance.open_event(vm.record)
         self._session.submit(event, vm.record.vm_id)
         while True:
             yield f"{name} to boot without its service" + (f" ({vm.reason})" if vm.reason else "")
-            if (vm := self._vm(name)).spec.generation >= event.generation and maintenance.is_open(vm.record):
-                return
-            if vm.spec.generation >= event.generation and (why := maintenance.open_failure(vm.record)):
-                raise self._waiter.failure(vm, f"cannot boot to get its files: {why}")
+            vm = self._vm(name)
+            if vm.spec.generation >= event.generation:
+                if maintenance.is_open(vm.record):
+                    return
+                if why := maintenance.open_failure(vm.record):
+                    raise self._waiter.failure(vm, f"cannot boot to get its files: {why}")
             if time.monotonic() > deadline_s:
                 raise self._waiter.failure(vm, f"did not boot to get its files: {vm.reason or vm.phase}")
 

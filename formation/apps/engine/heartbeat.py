@@ -32,7 +32,8 @@ class Heartbeat:
     """Keeps the activity of a release alive. `command` resumes the release, and has its paths sealed."""
 
     def __init__(self, session: AppSession, command: str, *, stopped: Collection[str]) -> None:
-        self._session, self._key = session, release_key(session.name)
+        self._session = session
+        self._key = release_key(session.name)
         self._activity = Activity(command=command, stopped=tuple(sorted(stopped)))
         self._renewed_ms = 0
 
@@ -86,7 +87,8 @@ def resume_command_from(
     read_value: Callable[[str], ShownValue], app: AppRecord, time_ms: int, *, find_key: Callable[[], KeyPair] | None = None
 ) -> str:
     """Like `resume_command`, with a function that reads a value of the app's owner."""
-    if not app.releases or (newest := app.releases[-1]).outcome != "applying":
+    newest = app.releases[-1] if app.releases else None
+    if newest is None or newest.outcome != "applying":
         return ""
     activity = _activity_of(app.name, read_value)
     if activity.is_live(time_ms):

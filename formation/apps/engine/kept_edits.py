@@ -20,6 +20,5 @@ def unapplied_edits(api: Client, signer: Signer, vm_id: str) -> tuple[str, ...]:
     except FormationError:
         return ()
     lines = output.decode(errors="replace").splitlines()[:_SHOWN_NOTE_COUNT_MAX]
-    return tuple(
-        f"{line.removeprefix('formation: ')}; to merge them, set that path to `data` in x-formation.mounts" for line in lines
-    )
+    hint = "to merge them, set that path to `data` in x-formation.mounts"
+    return tuple(f"{line.removeprefix('formation: ')}; {hint}" for line in lines)

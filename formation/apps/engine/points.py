@@ -36,7 +36,8 @@ def take_points(session: AppSession, vm_ids: Sequence[str], on_progress: OnProgr
             names = format_names(older, count_max=_NAMED_COUNT_MAX)
             taken["warnings"].append(f"the services are saved one after another until you upgrade {names}")
         return taken
-    body, permit = msgspec.json.encode({"vm_ids": vm_ids}), account.permit(APP_VERB, session.name)
+    body = msgspec.json.encode({"vm_ids": vm_ids})
+    permit = account.permit(APP_VERB, session.name)
     lines = start_job(session.api, TAKE_APP_POINTS, session.name, body=[body], permit=permit)
     return await_line(lines, "result", on_progress)["result"]
 

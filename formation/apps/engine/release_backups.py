@@ -48,8 +48,10 @@ class ReleaseBackups:
 
         All named points of a release are from one moment, so that their data fits together.
         """
-        vm_id, started_s = vm.record.vm_id, time.monotonic()
-        name, done = "", f"backed up {vm.spec.name}"
+        vm_id = vm.record.vm_id
+        started_s = time.monotonic()
+        name = ""
+        done = f"backed up {vm.spec.name}"
         # A repair has the number of the release that it restores, whose point must stay.
         if is_kept and self.number not in self._named_points(vm_id, POINT_PREFIX):
             name = self._name(vm_id, self._point_to_keep(vm), POINT_PREFIX)
@@ -61,7 +63,8 @@ class ReleaseBackups:
 
     def keep(self, vm_id: str, number: int) -> None:
         """Name a VM's point after this release, in place of one that an earlier attempt has taken."""
-        if (earlier := self._named_points(vm_id, POINT_PREFIX).get(self.number)) == number:
+        earlier = self._named_points(vm_id, POINT_PREFIX).get(self.number)
+        if earlier == number:
             return
         if earlier is not None:
             self.session.submit(PointNamed(number=earlier, name=""), vm_id)
@@ -69,7 +72,9 @@ class ReleaseBackups:
 
     def send_to_targets(self, vm: ObservedVm) -> bool:
         """Back up the app to its targets, for a VM whose point does not fit in the cluster. Return whether any has it."""
-        session, service, started_s = self.session, service_of(vm.spec), time.monotonic()
+        session = self.session
+        service = service_of(vm.spec)
+        started_s = time.monotonic()
         try:
             rows = Targets(session.api, lambda: session.signer).back_up(session.name, on_progress=self._progress(session.name))
         except FormationError:
@@ -98,11 +103,10 @@ class ReleaseBackups:
 
     def _take_with_others(self, vm: ObservedVm) -> int:
         """Another service's trouble does not stop the release, which may be its fix."""
-        vm_id, companions = vm.record.vm_id, {}
-        other_ids = [each.record.vm_id for each in self.session.observe().members() if each.has_copies]
-        other_ids = [
-            each for each in other_ids if each != vm_id and self.number not in self._named_points(each, COMPANION_PREFIX)
-        ]
+        vm_id = vm.record.vm_id
+        companions = {}
+        with_copies = [each.record.vm_id for each in self.session.observe().members() if each.has_copies]
+        other_ids = [each for each in with_copies if each != vm_id and not self._has_companion_point(each)]
         try:
             numbers = self._take(vm, other_ids)
             for other_id in other_ids:
@@ -111,7 +115,8 @@ class ReleaseBackups:
         except FormationError as exc:
             if not other_ids:
                 raise
-            numbers, companions = self._take(vm, []), {}
+            numbers = self._take(vm, [])
+            companions = {}
             self.report("warning", service_of(vm.spec), f"{vm.spec.name} is saved without the other services: {exc.message}")
         self._companions = companions
         return numbers[vm_id]
@@ -136,6 +141,9 @@ class ReleaseBackups:
             self.report("waiting", "", f"the backup of {subject}", since_s=started_s)
 
         return tick
+
+    def _has_companion_point(self, vm_id: str) -> bool:
+        return self.number in self._named_points(vm_id, COMPANION_PREFIX)
 
     def _named_points(self, vm_id: str, prefix: str) -> dict[int, int]:
         """Return the numbers of the points that releases have taken, by release."""

@@ -56,7 +56,9 @@ def take_down(
         for _ in range(2):
             deployer.apply(_confirmed(plan_removal(session.observe()), request))
         session.put(release_key(session.name), None)
-    for name in (each for each in request.deleted_volumes if each in observed.volumes):
+    for name in request.deleted_volumes:
+        if name not in observed.volumes:
+            continue
         deployer.check_is_newest()
         with report.task("", f"deleted volume {name}"):
             Volumes(session.api, lambda: session.signer).remove(name)
@@ -72,7 +74,8 @@ def _confirmed(plan: Plan, request: RemovalRequest) -> Plan:
 
 def mark_removed(session: AppSession, observed: Observed) -> None:
     """Record that an app is down. This comes before its VMs are deleted, because it stops an `up` that is in progress."""
-    if observed.releases and (newest := observed.releases[-1]).outcome is not Outcome.REMOVED:
+    newest = observed.releases[-1] if observed.releases else None
+    if newest is not None and newest.outcome is not Outcome.REMOVED:
         reason = newest.reason
         if reason and newest.outcome is Outcome.FAILED:
             reason = reason[: REASON_LENGTH_MAX - len(NOT_REVERTED)] + NOT_REVERTED

@@ -79,7 +79,9 @@ class Rollout:
         files: LocalFiles | None = None,
     ) -> None:
         self._turn, self._request, self._files = turn, request, files
-        self._session, self._journal, self._report = session or turn.session, journal or turn.journal, turn.report
+        self._session = session or turn.session
+        self._journal = journal or turn.journal
+        self._report = turn.report
         self._heartbeat = Heartbeat(self._session, request.command, stopped=request.options.stopped)
         self._effects = self._journal.load("effects", Effects) or Effects()
         self._deployer = Deployer(
@@ -118,8 +120,10 @@ class Rollout:
         return request.number
 
     def _release(self) -> None:
-        observed, request = self._record(), self._request
-        failure, newest = self._journal.load("failure", _Failure), observed.releases[-1:]
+        observed = self._record()
+        request = self._request
+        failure = self._journal.load("failure", _Failure)
+        newest = observed.releases[-1:]
         if newest and (newest[0].number, newest[0].outcome) == (request.number, Outcome.APPLIED):
             self._heartbeat.end()
             return
@@ -156,7 +160,8 @@ class Rollout:
 
     def _record(self) -> Observed:
         """Record the release, unless an earlier turn has, and return the app to plan from."""
-        session, request, observed = self._session, self._request, self._session.observe()
+        session, request = self._session, self._request
+        observed = session.observe()
         assert request.event is not None
         self._heartbeat.beat()
         if self._turn.is_durable and observed.number == request.number and self._is_own(observed.releases[-1]):
@@ -195,8 +200,9 @@ class Rollout:
             self._deployer.check_is_newest()
             observed = self._session.observe()
             self._deployer.apply(self._plan(self._remaining(observed), observed))
-        for vm in self._request.missed_restarts(self._session.observe()) if self._turn.is_resumed else ():
-            self._deployer.apply(Plan(last=(StartVm(vm.spec.name, is_restart=True), AwaitVm(vm.spec))))
+        if self._turn.is_resumed:
+            for vm in self._request.missed_restarts(self._session.observe()):
+                self._deployer.apply(Plan(last=(StartVm(vm.spec.name, is_restart=True), AwaitVm(vm.spec))))
 
     def _remaining(self, observed: Observed) -> Target:
         target = self._request.remaining(observed)
@@ -237,13 +243,15 @@ class Rollout:
         session, number = self._session, self._request.number
         if not self._request.reverts:
             return error
-        observed, outcome = session.observe(), Outcome.FAILED
+        observed = session.observe()
+        outcome = Outcome.FAILED
         check_is_newest(session, number)
         applied = next((each for each in observed.releases if each.number == self._request.working), None)
         # Its backups are not required, because a failed one may be the reason to go back.
         reverter = Deployer(session, self._report, number=number, beat=self._beat, effects=Effects(points=self._effects.points))
         if (concluded := observed.releases[-1].outcome) is not Outcome.APPLYING:
-            if applied is not None and (left := self._journal.load("left", set[str])):
+            left = None if applied is None else self._journal.load("left", set[str])
+            if applied is not None and left:
                 observed = self._await_machines(observed, unreachable_services, LAST_RETURN_WAIT_S)
                 self._revert(reverter, applied, observed, untouched=self._service_names(applied) - left)
             self._heartbeat.end()
@@ -263,7 +271,8 @@ class Rollout:
             self._report("note", "", f"going back to release {applied.number}")
             try:
                 self._revert(reverter, applied, observed, untouched=lost)
-                outcome, lines = Outcome.REVERTED, [f"Release {number} was reverted, and release {applied.number} runs again."]
+                outcome = Outcome.REVERTED
+                lines = [f"Release {number} was reverted, and release {applied.number} runs again."]
                 lines += [f"Service {name} was left as it is, because its node is unreachable." for name in sorted(lost)]
             except SupersededError:
                 raise
@@ -277,7 +286,8 @@ class Rollout:
         left = self._left_behind(applied, outcome, lost) if applied is not None and self._turn.is_durable else set[str]()
         self._journal.save("left", left or None)
         self._conclude(outcome, failure.reason)
-        lines += ["The rest goes back by itself once the unreachable node has returned."] if left else []
+        if left:
+            lines.append("The rest goes back by itself once the unreachable node has returned.")
         error = type(error)("\n".join([error.message, *lines, *self._effects.ways_back(session.name)]), hint=error.hint)
         return Lingering(error) if left else error
 

@@ -140,11 +140,14 @@ def _ports(
         port = known.get((transport, host))
         is_served = is_on_node or (port is not None and not port["problem"])
         address = vm["status"]["address"] if is_on_node or not is_served else node["address"]
-        problems, name = [], ""
+        problems = []
+        name = ""
         if _is_loopback(address) and (client_host or not is_served or node["is_hidden"]):
             problems.append(f"only on {node['name'] if is_served else vm['node']}")
-            problems += _tunnel(login, transport, host) if is_served else []
-            problems += [_HIDDEN] if is_served and node["is_hidden"] else []
+            if is_served:
+                problems += _tunnel(login, transport, host)
+                if node["is_hidden"]:
+                    problems.append(_HIDDEN)
         elif is_served and client_host and node["is_detected"] and not (login and _is_loopback(client_host)):
             address = client_host
         if port is not None and port["problem"]:
@@ -160,16 +163,21 @@ def _ports(
     for guest, transport, host in spec.get("local_ports") or ():
         # A free port may exist only for the node's relay.
         is_internal = not host and any((each["guest_port"], each["transport"]) == (guest, transport) for each in relayed)
-        if not is_internal and (number := assigned.get((guest, transport), host)):
-            problems = [f"only on {vm['node']}", *(_tunnel(login, transport, number) if is_on_node else [])]
+        number = assigned.get((guest, transport), host)
+        if number and not is_internal:
+            problems = [f"only on {vm['node']}"]
+            if is_on_node:
+                problems += _tunnel(login, transport, number)
             yield Endpoint(service, _port_url("127.0.0.1", guest, transport, number), "; ".join(problems))
 
 
 def _lan_endpoints(vm: ShownVm) -> Iterator[Endpoint]:
     """Yield a container's own addresses, with the ports that it has opened so far."""
-    if vm["phase"] != "running" or not (status := vm["status"].get("lan")):
+    status = vm["status"].get("lan") if vm["phase"] == "running" else None
+    if not status:
         return
-    service, limit = service_of(vm), f"its own address on the LAN, for every device except {vm['node']}"
+    service = service_of(vm)
+    limit = f"its own address on the LAN, for every device except {vm['node']}"
     for address in status.get("addresses", ()):
         yield Endpoint(service, address, limit)
         yield from (Endpoint(service, _port_url(address, port, "tcp", port)) for port in status.get("ports", ()))

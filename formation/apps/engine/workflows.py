@@ -76,7 +76,8 @@ def carry_out(
       CancelledError: another command has taken over.
       FormationError: as the handler does.
     """
-    packed, key = pack(request), KeyPair.generate()
+    packed = pack(request)
+    key = KeyPair.generate()
     here = _connected_runner(session)
     nodes = [here] if here and (not only_on or here in only_on) else []
     runs_here = needs_client or not nodes
@@ -195,7 +196,8 @@ def follow(session: AppSession, report: Reporter, workflow: Workflow | WorkflowS
     cursor, stalled_s = "", math.inf
 
     def read() -> WorkflowProgress:
-        query, permit = {"after": cursor}, session.permit(FOLLOW_VERB, workflow.workflow_id)
+        query = {"after": cursor}
+        permit = session.permit(FOLLOW_VERB, workflow.workflow_id)
         return session.api.fetch(GET_WORKFLOW_PROGRESS, workflow.workflow_id, query=query, permit=permit)
 
     while True:
@@ -271,7 +273,8 @@ def _cancelled_by_user(session: AppSession, report: Reporter, workflow: Workflow
     try:
         yield
     except BaseException as exc:
-        is_cancelled = (tracker := CURRENT_TRACKER.get()) is not None and tracker.is_over
+        tracker = CURRENT_TRACKER.get()
+        is_cancelled = tracker is not None and tracker.is_over
         if is_cancelled or not isinstance(exc, FormationError | OSError):
             token = CURRENT_TRACKER.set(None)
             try:

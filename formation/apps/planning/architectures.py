@@ -95,9 +95,11 @@ def standby_notes(service: ServiceRelease, observed: Observed, widening: str) ->
     if len(own) == 1 and len(nodes) > 1 and not spec.runs_in:
         platform = platforms_text(list(images_of(spec)))
         if keeps_data(spec):
-            cause, fix = f"its data stays on {platform}", ""
+            cause = f"its data stays on {platform}"
+            fix = ""
         else:
-            cause, fix = f"its image is for {platform}", widening and f"; {widening}"
+            cause = f"its image is for {platform}"
+            fix = f"; {widening}" if widening else ""
         yield f"{service.name} has no standby: {cause}, which only {own[0]} runs{fix}"
 
 

@@ -107,7 +107,8 @@ def plan_service_removal(observed: Observed, services: Collection[str]) -> Plan:
 
     An app VM goes with all of its containers. While it stays, it gives up the volumes that only the deleted ones mount.
     """
-    app_vm, members = observed.app_vm, observed.members()
+    app_vm = observed.app_vm
+    members = observed.members()
 
     def is_leaving(vm: ObservedVm) -> bool:
         return service_of(vm.spec) in services or service_of(observed.enclosing(vm).spec) in services

@@ -55,7 +55,8 @@ def release_service(service: ServiceDefinition, resolved: Resolved) -> ServiceRe
 
     The spec is that of a separate VM. `grouping` makes a container of it, and completes an app VM.
     """
-    fields, image = dict(service.fields), resolved.image
+    fields = dict(service.fields)
+    image = resolved.image
     exposed = [(int(port), str(transport)) for port, transport in image.get("expose") or ()]
     published = tuple(fields.get("publish", ()))
     if service.publishes_exposed_ports:
@@ -170,7 +171,8 @@ def _image_volumes(service: ServiceDefinition, paths: Sequence[str], copied: Seq
     guest = fields.get("guest") or GuestOptions()
     mounts = (*fields.get("volumes", ()), *fields.get("shares", ()), *guest.tmpfs, *guest.shared, *copied)
     mounts += guest.bound or ()
-    mounts += service.container.nas_mounts if service.container else ()
+    if service.container:
+        mounts += service.container.nas_mounts
     covered = [each.path for each in mounts]
     count = len(fields.get("volumes", ()))
     for path in sorted({path.rstrip("/") for path in paths} - {""}):

@@ -59,7 +59,8 @@ class OlderSteps:
             return False
         if isinstance(event, VmSubmitted):
             _check_released(local, shown, spec.named_volumes)
-            if is_file_server(spec) and (absent := set(spec.named_volumes).difference(shown.app_vm.spec.named_volumes)):
+            absent = set(spec.named_volumes).difference(shown.app_vm.spec.named_volumes)
+            if is_file_server(spec) and absent:
                 raise ConflictError(f"{shown.app_vm.spec.name} lacks volume {min(absent)}", hint="run the command again")
             return is_file_server(spec)
         if isinstance(event, VolumeAttached):

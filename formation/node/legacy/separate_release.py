@@ -29,10 +29,7 @@ def separated(app: str, services: Sequence[ServiceRelease]) -> list[ServiceRelea
 
     if not _has_all_volumes(services):
         return list(services)
-    movable = [
-        replace(each, required_vm=UNSET, may_start_first=each.may_start_first and not options_of(each.spec).network_of)
-        for each in services
-    ]
+    movable = [_as_movable(service) for service in services]
     return list(map(_as_if_with_nfs, Regrouping(movable).separate(new_server)))
 
 
@@ -48,6 +45,12 @@ def _has_all_volumes(services: Sequence[ServiceRelease]) -> bool:
             if (holder, mount.volume) not in held:
                 return False
     return True
+
+
+def _as_movable(service: ServiceRelease) -> ServiceRelease:
+    """Return a service that may leave the app VM. One that joins another's network namespace gets no stand-in."""
+    may_start_first = service.may_start_first and not options_of(service.spec).network_of
+    return replace(service, required_vm=UNSET, may_start_first=may_start_first)
 
 
 def _as_if_with_nfs(service: ServiceRelease) -> ServiceRelease:

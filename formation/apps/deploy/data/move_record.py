@@ -59,7 +59,10 @@ def forget_move(session: AppSession) -> None:
 
 def unfinished_move_questions(session: AppSession, observed: Observed) -> Iterator[str]:
     """Ask before an ordinary deployment starts services on what an unfinished move has left."""
-    if not observed.releases or has_started(observed) or (record := read_move(session)) is None:
+    if not observed.releases or has_started(observed):
+        return
+    record = read_move(session)
+    if record is None:
         return
     if record.volumes and record.phase in ("copying", "undone") and observed.number <= record.release:
         yield (

@@ -49,7 +49,9 @@ def find_renaming(app: AppDefinition, target: Target, observed: Observed, apps: 
     unused = set(observed.volumes)
     if observed.app is not None or not app.has_default_name:
         unused -= {*target.volumes, *target.external_volumes}
-    for other in (each for each in apps if unused.intersection(each.volumes) and not is_clone(each)):
+    for other in apps:
+        if unused.isdisjoint(other.volumes) or is_clone(other):
+            continue
         last = other.releases[-1]
         effect = f"{app.name} would start without its data (to keep using it, name the app {other.name} again)"
         origin, _, source = last.origin.partition("/")

@@ -130,7 +130,8 @@ def _vms_of(service: ServiceDefinition) -> list[str]:
 
 def _other_uses(app: AppDefinition, observed: Observed, known: set[Path]) -> Iterator[FolderUse]:
     sources = {folder_share_name(path): path for path in known}
-    for spec in (vm.spec for vm in observed.vms.values()):
+    for vm in observed.vms.values():
+        spec = vm.spec
         # A sealed clone writes only to its own disk.
         if spec.app_name == app.name or spec.is_app_vm or spec.is_sealed:
             continue

@@ -43,7 +43,8 @@ def visitor_notes(
                 yield f"until {node['name']} is upgraded, a visitor who is forwarded by it or to it {_PRIVATE}"
         elif is_relayed and node["name"] in hosts and not has_mesh:
             effect = "from the internet is refused" if spec.runs_in else _PRIVATE
-            effect += ", and its port ranges do not answer" if any(each.count > 1 for each in relayed) else ""
+            if any(each.count > 1 for each in relayed):
+                effect += ", and its port ranges do not answer"
             yield f"{node['name']} is not on the mesh, so a forwarded visitor {effect}; run formation doctor there"
     if any(":" in each.address for each in relayed) or (routed and any(node["has_ipv6"] for node in forwarders)):
         yield f"a forwarded IPv6 visitor has {_PLACEHOLDER}"
@@ -53,8 +54,8 @@ def visitor_notes(
     has_routed_udp = any(port.transport == "udp" for port in routed)
     if has_routed_udp and lan_options(spec).links:
         yield f"a UDP visitor who is forwarded by another node {masked}; point clients at its address on the LAN"
-    for checked in own if has_routed_udp else ():
-        if checked["name"] in hosts and not checked["has_kernel_path"]:
+    for checked in own:
+        if has_routed_udp and checked["name"] in hosts and not checked["has_kernel_path"]:
             yield f"{checked['name']} serves ports in user mode, so a UDP visitor who is forwarded to it {masked}"
     if is_relayed and spec.publish and options_of(spec).needs_modules:
         yield f"if it runs a VPN or containers, a forwarded visitor {masked}"
