@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from formation.apps.engine.turn import Turn
@@ -34,34 +35,38 @@ def workflows_feature(local: LocalNode, runner: WorkflowRunner) -> Feature:
 
 
 def _handle(kind: str, turn: Turn) -> object:
-    """Carry out a turn. Its handler is imported only now, because the planner takes memory that many nodes never need."""
+    return _load_handler(kind)(turn)
+
+
+def _load_handler(kind: str) -> Callable[..., object]:
+    """Import a handler for its first turn, because the planner takes time and memory that many nodes never need."""
     match kind:
         case "clone":
             from formation.apps.clones.creation import run_clone
 
-            return run_clone(turn)
+            return run_clone
         case "drill":
             from formation.apps.drills.workflow import run_drills
 
-            return run_drills(turn)
+            return run_drills
         case "expiry":
             from formation.apps.clones.removal import run_expiry
 
-            return run_expiry(turn)
+            return run_expiry
         case "release":
             from formation.apps.engine.rollout import run_release
 
-            return run_release(turn)
+            return run_release
         case "removal":
             from formation.apps.engine.removal import run_removal
 
-            return run_removal(turn)
+            return run_removal
         case "restore":
             from formation.apps.backups.workflow import run_restore
 
-            return run_restore(turn)
+            return run_restore
         case "update":
             from formation.apps.updates.run import run_update
 
-            return run_update(turn)
+            return run_update
     raise AssertionError(f"no handler for {kind}")
