@@ -20,8 +20,17 @@ SHORT_INTERVAL_S = 0.1
 ABSENCE_S_MAX = 120.0
 
 
-def poll(read: Callable[[], T], *, timeout_s: float = math.inf, interval_s: float = POLL_INTERVAL_S) -> Iterator[T]:
+def poll(
+    read: Callable[[], T],
+    *,
+    timeout_s: float = math.inf,
+    interval_s: float = POLL_INTERVAL_S,
+    pause: Callable[[], None] | None = None,
+) -> Iterator[T]:
     """Yield the result of `read` at least once, and again and again until the timeout. The node may restart meanwhile.
+
+    Args:
+      pause: passes the time between two reads in place of the interval, for a caller that knows better when to read.
 
     Raises:
       UnavailableError: the node is unreachable at the timeout, or has been for `ABSENCE_S_MAX`.
@@ -39,4 +48,7 @@ def poll(read: Callable[[], T], *, timeout_s: float = math.inf, interval_s: floa
             yield value
             if (seen_s := time.monotonic()) >= deadline_s:
                 return
-        time.sleep(interval_s)
+        if pause is None:
+            time.sleep(interval_s)
+        else:
+            pause()

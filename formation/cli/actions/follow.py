@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 from formation.api.vms import GET_VM, ShownVm
@@ -21,6 +22,7 @@ from formation.cli.actions.tracker import Goal, IntentTracker
 from formation.cli.framework.context import Cli
 from formation.client.intents import retry_delays, submit_with_retry
 from formation.client.node import Client, ServerEvent
+from formation.client.polling import poll
 from formation.client.vms.condition import label_of
 from formation.core.errors import FormationError, InterruptedByUserError, NotFoundError, UnavailableError
 from formation.core.event import VmDeleted, VmDesired
@@ -108,7 +110,6 @@ class _Follower:
     watch: IntentTracker
     progress: Progress
     messages: queue.Queue[_Message]
-    _last_poll_s: float = 0.0
 
     def wait_open(self) -> None:
         """Wait briefly for the stream to open, so that the first steps are not missed."""
@@ -116,24 +117,31 @@ class _Follower:
             self._take(self.messages.get(timeout=OPEN_WAIT_S))
 
     def run(self, *, deadline_s: float, timeout_s: float) -> None:
-        """Process messages and poll the VM until there is an outcome."""
-        self._last_poll_s = time.monotonic()
-        while not self.watch.is_over:
-            now_s = time.monotonic()
-            if now_s >= deadline_s:
-                if self.watch.is_accepted:
-                    # The VM may be ready by now. If not, the poll shows what it is waiting for.
-                    self._poll()
-                if not self.watch.is_over:
-                    self.watch.on_timeout(timeout_s)
-                break
+        """Poll the VM until there is an outcome, and show its events in between."""
+        pause = partial(self._show_events, deadline_s)
+        pause()
+        if self.watch.is_accepted:
+            for _ in poll(self._poll, timeout_s=deadline_s - time.monotonic(), pause=pause):
+                if self.watch.is_over:
+                    break
+                if not self.progress.moves and time.monotonic() < deadline_s:
+                    # On a terminal the spinner line already shows the reason.
+                    self._remark(self.watch.pending_remark())
+        if not self.watch.is_over:
+            self.watch.on_timeout(timeout_s)
+        self._drain_events()
+
+    def _show_events(self, deadline_s: float) -> None:
+        """Process messages until the next poll is due, or until they or the deadline end the wait."""
+        polled_s = time.monotonic()
+        while not self.watch.is_over and (left_s := deadline_s - time.monotonic()) > 0:
             try:
-                self._take(self.messages.get(timeout=min(FRAME_S, deadline_s - now_s)))
+                self._take(self.messages.get(timeout=min(FRAME_S, left_s)))
             except queue.Empty:
                 self.progress.tick(self.watch.waiting_for, self.watch.started_s)
-            if self.watch.is_accepted and not self.watch.is_over:
-                self._poll_if_due()
-        self._drain_events()
+            interval_s = CONFIRM_INTERVAL_S if self.watch.needs_poll else POLL_INTERVAL_S
+            if self.watch.is_accepted and (self.watch.must_poll or time.monotonic() - polled_s >= interval_s):
+                return
 
     def _drain_events(self) -> None:
         """Wait for the remaining events if a poll saw the outcome first, so that the last steps are shown."""
@@ -159,17 +167,9 @@ class _Follower:
             case FormationError() as error:
                 self._remark(self.watch.on_disconnect(error, now_s))
 
-    def _poll_if_due(self) -> None:
-        now_s = time.monotonic()
-        interval_s = CONFIRM_INTERVAL_S if self.watch.needs_poll else POLL_INTERVAL_S
-        if now_s - self._last_poll_s < interval_s and not self.watch.must_poll:
-            return
-        self._poll()
-        if not self.progress.moves:
-            # On a terminal the spinner line already shows the reason.
-            self._remark(self.watch.pending_remark())
-
     def _poll(self) -> None:
+        if self.watch.is_over:
+            return
         try:
             self.watch.on_poll(self.client.fetch(GET_VM, self.watch.vm_id, timeout_s=POLL_INTERVAL_S), time.monotonic())
             self._remark(self.watch.on_reconnect())
@@ -177,7 +177,6 @@ class _Follower:
             self.watch.on_poll(None, time.monotonic())
         except UnavailableError as error:
             self._remark(self.watch.on_disconnect(error, time.monotonic()))
-        self._last_poll_s = time.monotonic()
 
     def _remark(self, remark: str) -> None:
         if remark:

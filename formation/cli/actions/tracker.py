@@ -14,7 +14,7 @@ from typing import Any
 
 from formation.api.vms import ShownVm
 from formation.client.intents import ABSENCE_S_MAX
-from formation.client.vms.condition import ENDED_PHASES, reason_of, schedule_of, start_failure
+from formation.client.vms.condition import ENDED_PHASES, Standing, failure_of, reason_of, schedule_of, standing_of
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError, UnavailableError
 from formation.core.units import format_duration, format_endpoint, format_size
 
@@ -146,12 +146,14 @@ class IntentTracker:
             self._check_unreachable(reason, now_s)
             return
         self._unknown_since_s = None
-        if (phase == self.goal.value or (self.goal is Goal.RUNNING and _has_started_job(vm))) and is_current:
+        standing = self._standing(vm) if is_current else Standing.AWAITED
+        if standing is Standing.REACHED:
             self.is_done = True
-        elif phase == "failed" and is_current and self.goal is not Goal.GONE:
+        elif standing is Standing.FAILED:
             self._fail(reason)
-        elif self.goal is Goal.RUNNING and is_current and (failure := start_failure(vm)):
-            self.failure = FormationError(failure, hint=f"formation vm logs {self.label}   or: formation vm stop {self.label}")
+        elif standing is Standing.FAILING:
+            hint = f"formation vm logs {self.label}   or: formation vm stop {self.label}"
+            self.failure = FormationError(failure_of(vm), hint=hint)
         elif self.goal is Goal.PAUSED and is_current and phase in ("running", "stopped"):
             self.failure = ConflictError(
                 f"{self.label} is {phase}, not paused: {reason or 'its node gave no reason'}",
@@ -202,6 +204,14 @@ class IntentTracker:
             f"{self.label} is not {self.goal.value} after {format_duration(timeout_s)}: still waiting for {self.waiting_for}",
             hint=f"the cluster keeps trying: formation vm show {self.label}",
         )
+
+    def _standing(self, vm: ShownVm) -> Standing:
+        if self.goal is Goal.GONE:
+            # Only an event shows that its node has cleaned up.
+            return Standing.AWAITED
+        if self.goal is Goal.RUNNING and _has_started_job(vm):
+            return Standing.REACHED
+        return standing_of(vm, self.goal.value)
 
     def _check_terminal_event(self, now_s: float) -> None:
         if self._ending is None:

@@ -19,7 +19,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.vms.lifecycle import RETAINED_TEXT, can_retain_disks
 from formation.cli.vms.placement import print_placement
 from formation.cli.vms.service import SERVICE_FIELDS, ShownService, service_record, service_rollout
-from formation.client.vms.condition import label_of, reason_of, start_failure
+from formation.client.vms.condition import failure_of, label_of
 from formation.core.errors import (
     EXIT_PENDING,
     ConflictError,
@@ -115,7 +115,7 @@ def create_service(
         cli.account.submit(each)
     with service_rollout(cli, timeout_s=timeout_s) as rollout:
         if not (no_wait or no_start) and (failed := rollout.await_minimum(scaling)):
-            message = start_failure(failed) or f"{label_of(failed)} failed: {reason_of(failed)}"
+            message = failure_of(failed)
             raise with_log_tail(cli, failed["vm_id"], FormationError(message, hint=f"formation vm logs {label_of(failed)}"))
     _print_service(cli, scaling.service)
     if no_start:

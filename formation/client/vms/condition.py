@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from enum import Enum
+
 from formation.api.records import VmSpecJson
 from formation.api.vms import ShownVm
 from formation.core.errors import ConflictError
@@ -125,6 +127,32 @@ def start_failure(vm: ShownVm) -> str:
     return f"{label_of(vm)} is {shown_state(vm)}: {vm['reason']}; the VM was left running, and may still become ready"
 
 
+class Standing(Enum):
+    """Where a VM is on its way to a phase."""
+
+    AWAITED = "awaited"
+    REACHED = "reached"
+    FAILED = "failed"
+    FAILING = "failing"
+    """Its service keeps ending or is unhealthy, but its node keeps trying."""
+
+
+def standing_of(vm: ShownVm, phase: str) -> Standing:
+    """Judge a VM whose status refers to the awaited request. The phase may be `sleeping`."""
+    if phase in (vm["phase"], shown_phase(vm)):
+        return Standing.REACHED
+    if vm["phase"] == "failed":
+        return Standing.FAILED
+    if phase == "running" and start_failure(vm):
+        return Standing.FAILING
+    return Standing.AWAITED
+
+
+def failure_of(vm: ShownVm) -> str:
+    """Describe why a VM has failed or is failing."""
+    return start_failure(vm) or f"{label_of(vm)} failed: {reason_of(vm)}"
+
+
 def has_reached(vm: ShownVm, phase: str) -> bool:
     """Whether a VM is in a phase, which may be `sleeping`. A phase from before the newest start, stop or pause does not count.
 
@@ -133,9 +161,7 @@ def has_reached(vm: ShownVm, phase: str) -> bool:
     """
     if vm["phase"] in ("running", "paused", *ENDED_PHASES) and not is_request_applied(vm):
         return False
-    if phase in (vm["phase"], shown_phase(vm)):
-        return True
-    failure = f"{label_of(vm)} failed: {reason_of(vm)}" if vm["phase"] == "failed" else phase == "running" and start_failure(vm)
-    if failure:
-        raise ConflictError(failure, hint=f"formation vm logs {label_of(vm)}")
-    return False
+    standing = standing_of(vm, phase)
+    if standing in (Standing.FAILED, Standing.FAILING):
+        raise ConflictError(failure_of(vm), hint=f"formation vm logs {label_of(vm)}")
+    return standing is Standing.REACHED
