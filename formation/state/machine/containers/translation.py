@@ -69,27 +69,78 @@ class Translation:
         return replace(request, **growth_fields(request.spec, names)) if names else request
 
     def _for_containers(self, event: Event, object_id: str, account: str) -> Event:
-        match event:
-            case VmRecoveredFromPoint(point=point):
-                return replace(event, point=self.copies.stored_point(point))
-            case VmSubmitted() if app_vm_id_of(self.objects.find(VM, event.source.partition("/")[0])):
-                return _request_for(self._clone(event.spec))
-            case VmSubmitted(from_point=PointRef() as point) if service := self.copies.of_service(point.set_id):
-                root_of = (service.in_point(point.number) or service).vm_id
-                return replace(event, from_point=self.copies.stored_point(point), root_of=root_of)
-            case VmSubmitted() if marked_app_vm(event.spec):
-                return _request_for(self._in_app_vm(from_older_form(event.spec), account))
-            case VmRedefined(definition=definition) if marked_app_vm(definition):
-                return replace(event, definition=unmarked(definition, is_container=not self._app_vm_name(object_id)))
-            case VmSubmitted(app=AppMember(app=app)) if not (event.runs_in or event.is_app_vm):
-                if layout := self.apps.applying_layout(account, app):
-                    return _request_for(self._in_app_vm(layout.fitted(event.spec), account))
-            case VmRedefined(definition=definition) if app_vm_id := app_vm_id_of(self.objects.find(VM, object_id)):
-                container, app_vm = self.membership.spec(object_id), self.membership.spec(app_vm_id)
-                if _depends_on(container, app_vm) and not _depends_on(definition, app_vm):
-                    disks = self._disks_of(container, account)
-                    return replace(event, definition=contained_definition(definition, container, app_vm, disks))
+        if isinstance(event, VmRecoveredFromPoint):
+            return replace(event, point=self.copies.stored_point(event.point))
+        if isinstance(event, VmSubmitted):
+            return self._of_request(event, account)
+        if isinstance(event, VmRedefined):
+            return self._of_redefinition(event, object_id, account)
         return event
+
+    def _of_request(self, request: VmSubmitted, account: str) -> VmSubmitted:
+        """Apply the first rule that does not return None. The order is part of the replicated rules."""
+        return (
+            self._clone_of_container(request)
+            or self._request_from_service_point(request)
+            or self._request_in_older_form(request, account)
+            or self._request_in_older_release(request, account)
+            or request
+        )
+
+    def _clone_of_container(self, request: VmSubmitted) -> VmSubmitted | None:
+        """A request whose source is a container creates a VM of its own."""
+        source_id, _, _ = request.source.partition("/")
+        if not app_vm_id_of(self.objects.find(VM, source_id)):
+            return None
+        return _request_for(self._clone(request.spec))
+
+    def _request_from_service_point(self, request: VmSubmitted) -> VmSubmitted | None:
+        """A service's point is stored in its app VM's backup set. The new VM gets the root that the service had then."""
+        point = request.from_point
+        if not isinstance(point, PointRef):
+            return None
+        service = self.copies.of_service(point.set_id)
+        if not service:
+            return None
+        service_then = service.in_point(point.number) or service
+        return replace(request, from_point=self.copies.stored_point(point), root_of=service_then.vm_id)
+
+    def _request_in_older_form(self, request: VmSubmitted, account: str) -> VmSubmitted | None:
+        """A spec that a node has shown in its older form names an app VM or a container by a mark."""
+        if not marked_app_vm(request.spec):
+            return None
+        return _request_for(self._in_app_vm(from_older_form(request.spec), account))
+
+    def _request_in_older_release(self, request: VmSubmitted, account: str) -> VmSubmitted | None:
+        """While an older client applies a release, the VMs that it requests for the app take their place in the layout."""
+        if not isinstance(request.app, AppMember) or request.runs_in or request.is_app_vm:
+            return None
+        layout = self.apps.applying_layout(account, request.app.app)
+        if layout is None:
+            return None
+        return _request_for(self._in_app_vm(layout.fitted(request.spec), account))
+
+    def _of_redefinition(self, event: VmRedefined, vm_id: str, account: str) -> VmRedefined:
+        """Apply the first rule that does not return None. The order is part of the replicated rules."""
+        return self._redefinition_in_older_form(event, vm_id) or self._redefinition_as_own_vm(event, vm_id, account) or event
+
+    def _redefinition_in_older_form(self, event: VmRedefined, vm_id: str) -> VmRedefined | None:
+        """A definition that a node has shown in its older form loses its mark."""
+        if not marked_app_vm(event.definition):
+            return None
+        is_container = not self._app_vm_name(vm_id)
+        return replace(event, definition=unmarked(event.definition, is_container=is_container))
+
+    def _redefinition_as_own_vm(self, event: VmRedefined, vm_id: str, account: str) -> VmRedefined | None:
+        """A definition that drops a container's dependency on its app VM was written for a VM, and is fitted to a container."""
+        app_vm_id = app_vm_id_of(self.objects.find(VM, vm_id))
+        if not app_vm_id:
+            return None
+        container, app_vm = self.membership.spec(vm_id), self.membership.spec(app_vm_id)
+        if not _depends_on(container, app_vm) or _depends_on(event.definition, app_vm):
+            return None
+        disks = self._disks_of(container, account)
+        return replace(event, definition=contained_definition(event.definition, container, app_vm, disks))
 
     def _disks_of(self, container: VmSpec, owner: str) -> Collection[str]:
         """Only a release takes a shared volume from a service."""
