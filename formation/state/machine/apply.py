@@ -100,11 +100,11 @@ from formation.state.machine.cluster.invitations import Invitations
 from formation.state.machine.cluster.rules import MemberRules
 from formation.state.machine.cluster.size_gate import SIZED_EVENTS, SizeGate
 from formation.state.machine.containers.forwarding import Forwarding
-from formation.state.machine.containers.translation import Translation
 from formation.state.machine.copies.rules import CopyRules
 from formation.state.machine.copies.sets import BackupSets
 from formation.state.machine.copies.sets import charge_of as backups_charge_of
 from formation.state.machine.jobs import apply_job_event
+from formation.state.machine.legacy.translation import Translation
 from formation.state.machine.object_table import VALUE, VM, Item, ObjectTable
 from formation.state.machine.objects import ObjectState, author_of
 from formation.state.machine.overlay import Overlay

@@ -1,0 +1,1 @@
+"""The replicated rules that exist only for the clients of older releases."""
