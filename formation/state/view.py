@@ -44,6 +44,7 @@ from formation.core.spec import (
 from formation.core.spec.image_variants import with_architectures
 from formation.core.spec.service_backups import ServiceBackups, saved_snapshots
 from formation.releases import release_of
+from formation.state.app_records.cache import AppRecords
 from formation.state.change_feed import Level
 from formation.state.crdt import Fields, follows
 from formation.state.log.block import ValidatedOp
@@ -83,6 +84,7 @@ class View:
     def __init__(self, state: State, observed: Observed) -> None:
         self._state = state
         self._observed = observed
+        self._apps = AppRecords(state.apps)
         self._cache: dict[tuple[RecordKind, str], tuple[int, int, object]] = {}
         self._sharing: dict[str, tuple[int, Sharing]] = {}
         """Node id → (version of its record, its sharing policy)."""
@@ -327,11 +329,11 @@ class View:
 
     def apps(self) -> tuple[AppRecord, ...]:
         """Return all apps from the final state, sorted by owner and name."""
-        return self._state.apps.all()
+        return self._apps.all()
 
     def app(self, owner: str, name: str) -> AppRecord | None:
         """Return an account's app."""
-        return self._state.apps.get(owner, name)
+        return self._apps.get(owner, name)
 
     def check_app(self, event: AppEvent, account: str) -> None:
         """Raise `FormationError` if the rules of apps would void an account's event now."""

@@ -5,7 +5,7 @@
    void by rule 1.
 3. A release is concluded once. Only `removed` may follow another outcome.
 4. The newest `RELEASE_COUNT_MAX` releases are kept. If the last one that was applied is older, it replaces the oldest of them.
-5. A release of a client before version 0.4.0 is stored with the app's layout, and is read as it runs in that.
+5. A release of a client before version 0.4.0 is stored with the app's layout. `app_records` reads it as it runs in that.
 6. Only an app's first release can be amended, and only until it is concluded. So what a revert goes back to never changes.
 
 `check` raises errors with hints, for the node that accepts an intent. The same checks give the void reasons.
@@ -13,14 +13,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
-from formation.core.app import APP_VOLUME_COUNT_MAX, REASON_LENGTH_MAX, RELEASE_COUNT_MAX, AppRecord, AppRelease, Outcome
+from formation.core.app import APP_VOLUME_COUNT_MAX, REASON_LENGTH_MAX, RELEASE_COUNT_MAX, AppRelease, Outcome
 from formation.core.codec import encode
 from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError, UsageError
 from formation.core.event.apps import (
@@ -29,14 +29,12 @@ from formation.core.event.apps import (
     AppReleased,
     AppRemoved,
     ReleaseContent,
-    check_content,
     check_volume_names,
     unpack_content,
 )
 from formation.core.ids import check_label
 from formation.core.spec.layout import Layout
 from formation.state.machine.quota import Quotas
-from formation.state.machine.specs.older_releases import gathered
 from formation.state.machine.volumes.records import Volumes
 
 _APP_CHARGE_BYTES = 2048
@@ -61,7 +59,7 @@ class StoredRelease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     is_unattended: bool | UnsetType = UNSET
 
 
-class _App(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class StoredApp(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One item of the state."""
 
     releases: tuple[StoredRelease, ...]
@@ -72,7 +70,7 @@ class _App(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     """The retained disks with the data that failed updates have left, the newest last. Its update may delete them."""
 
 
-_NO_APP = _App(releases=(), volumes=())
+_NO_APP = StoredApp(releases=(), volumes=())
 
 
 class Apps:
@@ -83,18 +81,12 @@ class Apps:
     def __init__(self, quotas: Quotas, volumes: Volumes, find_layout: Callable[[str, str], Layout | None]) -> None:
         self.dirty: set[str] = set()
         self._quotas, self._volumes, self._find_layout = quotas, volumes, find_layout
-        self._apps: dict[str, _App] = {}
-        self._records: dict[str, AppRecord] = {}
-        """The apps that have been decoded since they last changed."""
+        self._apps: dict[str, StoredApp] = {}
 
-    def get(self, owner: str, name: str) -> AppRecord | None:
-        """Return an account's app."""
-        app_id = f"{owner}/{name}"
-        return self._record(app_id) if app_id in self._apps else None
-
-    def all(self) -> tuple[AppRecord, ...]:
-        """Return all apps, sorted by owner and name."""
-        return tuple(map(self._record, sorted(self._apps)))
+    @property
+    def stored(self) -> Mapping[str, StoredApp]:
+        """All apps, by `OWNER/NAME`. A change replaces an app's value."""
+        return self._apps
 
     def names(self, owner: str) -> list[str]:
         """Return the names of an account's apps."""
@@ -121,8 +113,8 @@ class Apps:
 
     def older_releases(self, owner: str, name: str) -> dict[int, AppRelease]:
         """Return the releases of an existing app to which rule 5 applies, as they were sent, by number."""
-        releases = map(_decode_release, (each for each in self._apps[f"{owner}/{name}"].releases if each.layout))
-        return {each.number: each for each in releases if not _has_app_vm(each)}
+        releases = map(decode_release, (each for each in self._apps[f"{owner}/{name}"].releases if each.layout))
+        return {each.number: each for each in releases if not has_app_vm(each)}
 
     def applying_layout(self, owner: str, name: str) -> Layout | None:
         """Return the layout in which an older client is applying a release."""
@@ -136,13 +128,6 @@ class Apps:
         if (app := self._apps.get(f"{owner}/{event.name}")) and app.former_layout:
             layout = replace(layout, containers=app.former_layout.containers | layout.containers)
         return layout.with_disks(event.volumes_by_service)
-
-    def _record(self, app_id: str) -> AppRecord:
-        if app_id not in self._records:
-            app, (owner, _, name) = self._apps[app_id], app_id.partition("/")
-            releases = tuple(map(_as_it_runs, app.releases))
-            self._records[app_id] = AppRecord(owner=owner, name=name, releases=releases, volumes=app.volumes)
-        return self._records[app_id]
 
     def check(self, event: AppEvent, owner: str) -> None:
         """Raise `FormationError` if an account's event would break these rules."""
@@ -208,14 +193,13 @@ class Apps:
         self._put(app_id, after)
         return ""
 
-    def _volumes_after(self, app: _App | None, event: AppReleased, owner: str) -> tuple[str, ...]:
+    def _volumes_after(self, app: StoredApp | None, event: AppReleased, owner: str) -> tuple[str, ...]:
         """Return the release's volumes, and those of earlier releases that exist."""
         earlier = (name for name in (() if app is None else app.volumes) if self._volumes.named(owner, name) is not None)
         return tuple(sorted({*earlier, *event.volumes}))
 
-    def _put(self, app_id: str, app: _App | None) -> None:
+    def _put(self, app_id: str, app: StoredApp | None) -> None:
         self.dirty.add(app_id)
-        self._records.pop(app_id, None)
         if app is None:
             del self._apps[app_id]
         else:
@@ -227,7 +211,7 @@ class Apps:
 
     def load(self, app_id: str, value: Any) -> None:
         """Load a value produced by `dump`."""
-        self._put(app_id, msgspec.convert(value, _App, builtin_types=(bytes,)))
+        self._put(app_id, msgspec.convert(value, StoredApp, builtin_types=(bytes,)))
 
 
 def _check_outcome(name: str, release: StoredRelease, outcome: Outcome) -> None:
@@ -266,7 +250,7 @@ def _with_release(
     return (*kept, added)
 
 
-def _charge_of(app: _App | None) -> int:
+def _charge_of(app: StoredApp | None) -> int:
     if app is None:
         return 0
     releases = sum(_RELEASE_CHARGE_BYTES + len(each.packed) + each.size_bytes for each in app.releases)
@@ -274,23 +258,13 @@ def _charge_of(app: _App | None) -> int:
     return _APP_CHARGE_BYTES + releases + _VOLUME_CHARGE_BYTES * len(app.volumes)
 
 
-def _has_app_vm(release: AppRelease) -> bool:
+def has_app_vm(release: AppRelease) -> bool:
+    """Whether a release states its app VM, which that of an older client cannot."""
     return any(each.spec.is_app_vm for each in release.services)
 
 
-def _as_it_runs(stored: StoredRelease) -> AppRelease:
-    release = _decode_release(stored)
-    if not stored.layout or _has_app_vm(release):
-        return release
-    try:
-        check_content(ReleaseContent(services=release.services))
-        return replace(release, services=tuple(gathered(release.services, stored.layout)))
-    except UsageError as exc:
-        return replace(release, services=(), reason=exc.message)
-
-
-def _decode_release(release: StoredRelease) -> AppRelease:
-    """A correct node rejects content that it cannot decode, so only a faulty or newer one can have recorded it."""
+def decode_release(release: StoredRelease) -> AppRelease:
+    """Return a release as it was sent. Only a faulty or newer node can have recorded content that cannot be decoded."""
     try:
         content, reason = unpack_content(release.packed, release.size_bytes), release.reason
     except DecodeError as exc:

@@ -32,6 +32,7 @@ from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.member import AppMember, Dependency
 from formation.core.spec import PortMap, VolumeSpec
 from formation.node.submit import INTENT_SIZE_MAX_BYTES
+from formation.state.app_records.cache import AppRecords
 from formation.state.checkpoint.tree import ITEM_SIZE_MAX_BYTES
 from tests.unit.state.machine.copied_vm import CopiedVm
 from tests.unit.state.machine.test_apply import REQUEST, Chain, word
@@ -81,7 +82,7 @@ class Shop(CopiedVm):
 
     @property
     def app(self):
-        return self.state.apps.get(OWNER, "shop")
+        return AppRecords(self.state.apps).get(OWNER, "shop")
 
     @property
     def outcomes(self):
@@ -155,6 +156,18 @@ def test_another_account_cannot_change_an_app(shop):
     assert shop.outcomes == {1: "applying"}
 
 
+def test_a_reader_decodes_an_app_once_per_change_and_forgets_a_removed_one(shop):
+    records = AppRecords(shop.state.apps)
+    assert not shop.release(0)
+    (applying,) = records.all()
+    assert records.get(OWNER, "shop") is applying
+    assert not shop.conclude(1)
+    assert records.get(OWNER, "shop").releases[0].outcome is Outcome.APPLIED
+    assert not shop.send(AppRemoved(name="shop", after=1))
+    assert records.all() == ()
+    assert not records._decoded
+
+
 def test_an_app_survives_a_snapshot_and_leaves_nothing_behind(shop):
     used = shop.state.quotas.used(OWNER)
     assert "app" not in {section for section, _ in shop.chain.items()}
@@ -162,10 +175,10 @@ def test_an_app_survives_a_snapshot_and_leaves_nothing_behind(shop):
     shop.chain.items()
     loaded = Chain()
     loaded.state.load_items((item.section, item.id, item.value) for item in shop.chain.tree.items())
-    assert loaded.state.apps.all() == (shop.app,)
+    assert AppRecords(loaded.state.apps).all() == (shop.app,)
     assert not shop.send(AppRemoved(name="shop", after=1))
     shop.chain.items()
-    assert (shop.state.apps.all(), shop.state.quotas.used(OWNER)) == ((), used)
+    assert (AppRecords(shop.state.apps).all(), shop.state.quotas.used(OWNER)) == ((), used)
     assert "app" not in {item.section for item in shop.chain.tree.items()}
 
 
@@ -179,7 +192,7 @@ def test_the_largest_releases_fit_an_intent_and_an_item_and_use_up_the_quota(sho
         assert not shop.send(replace(event, after=after))
         assert not shop.send(AppConcluded(name=event.name, number=after + 1, outcome=Outcome.FAILED, reason="𝄞" * 1024))
     assert len(encode(shop.state.apps.dump(f"{OWNER}/{event.name}"))) < ITEM_SIZE_MAX_BYTES
-    assert "cannot decode" in shop.state.apps.get(OWNER, event.name).releases[0].reason
+    assert "cannot decode" in AppRecords(shop.state.apps).get(OWNER, event.name).releases[0].reason
     voids = [shop.send(replace(event, name=f"app-{number}")) for number in range(20)]
     assert "quota" in voids[-1]
     assert not shop.send(AppConcluded(name="app-0", number=1, outcome=Outcome.FAILED, reason="x" * 1024))
