@@ -61,6 +61,7 @@ class Capability(Enum):
     SALVAGE = "0.4.0", "A node restores what is intact of a damaged backup."
     SEALING = "0.4.0", "A node blocks the connections of sealed clones and of services in internal networks."
     TARGET_BROWSING = "0.4.0", "A node serves single objects of its targets."
+    VERSIONED_SETTINGS = "0.4.0", "`--print-config` prints the release's new settings in a form that older releases skip."
     VISITORS = "0.4.0", "A node shows guests the addresses of forwarded visitors, and checks the ports of a plan."
     VOLUME_HISTORY = "0.4.0", "A volume's points keep their retention after it has left its VM."
     WORKFLOWS = "0.4.0", "Nodes carry out releases and other changes that an owner has signed once."

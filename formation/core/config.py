@@ -26,6 +26,7 @@ from formation.core.files.config_text import (
 from formation.core.files.user_file import MissingFileError, parse_user_toml, read_user_text
 from formation.core.linux.architecture import ARCHITECTURES
 from formation.core.linux.private_ranges import DEFAULT_MESH_RANGE
+from formation.releases import Capability
 
 # A real configuration file has a few hundred bytes.
 FILE_SIZE_MAX_BYTES = 1024 * 1024
@@ -405,10 +406,6 @@ def load_settings(
     )
 
 
-# Scripts find the settings of these releases as plain lines in the output of `--print-config`.
-_PRINTED_AS_PLAIN_LINES = ("", "0.2.0", "0.3.0")
-
-
 def settings_to_toml(settings: Mapping[str, Value]) -> str:
     """Format settings as a configuration file, with each one's description and origin in a comment."""
     lines: list[str] = []
@@ -419,10 +416,12 @@ def settings_to_toml(settings: Mapping[str, Value]) -> str:
             section = head
             lines += ["", f"[{section}]"] if lines else [f"[{section}]"]
         lines.append(f"# {SETTINGS[name].meaning} ({entry.origin})")
-        if (since := SETTINGS[name].since) in _PRINTED_AS_PLAIN_LINES:
-            lines.append(f"{key} = {toml_value(entry.value)}")
-        else:
+        since = SETTINGS[name].since
+        if Capability.VERSIONED_SETTINGS.is_in(since):
             lines.append(versioned_line(key, entry.value, since=since))
+        else:
+            # Scripts find the settings of earlier releases as plain lines.
+            lines.append(f"{key} = {toml_value(entry.value)}")
     return "\n".join(lines) + "\n"
 
 
