@@ -24,7 +24,7 @@ from formation.core.event import VmRecovered, VmRecoveredFromPoint
 from formation.core.model.copies import RESTORING, PointRef
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_unusable_disk
 from formation.core.spec import ROOT_DISK
-from formation.core.spec.service_backups import private_volumes, restored_volumes
+from formation.core.spec.service_backups import has_other_data, private_volumes, restored_volumes
 
 
 def is_reachable(api: Client, vm: ShownVm) -> bool:
@@ -53,11 +53,12 @@ def vm_to_recover(api: Client, vm: ShownVm, *, to: str, is_empty: bool, has_disk
     if "runs_in_id" not in (spec := vm["spec"]):
         return vm
     app_vm = api.fetch(GET_VM, spec["runs_in_id"])
-    own = private_volumes(spec_of(vm), [spec_of(each) for each in restore_scope(api, vm).others])
-    has_other_data, stays = len(app_vm["spec"]["volumes"]) > len(own), to in ("", node_id_of(vm)) and not has_disk
+    siblings = [spec_of(each) for each in restore_scope(api, vm).others]
+    affects_others = has_other_data(spec_of(app_vm), spec_of(vm), siblings)
+    stays = to in ("", node_id_of(vm)) and not has_disk
     if _needs_recovery(api, app_vm):
-        return vm if is_empty and has_other_data else app_vm
-    if has_other_data and not stays:
+        return vm if is_empty and affects_others else app_vm
+    if affects_others and not stays:
         raise ConflictError(
             f"{spec['name']} runs in {spec['runs_in']}, so this would replace the disks of all services there",
             hint=f"if you mean that, run it for {spec['runs_in']}; for its volumes: formation backup restore {spec['name']}",

@@ -73,6 +73,11 @@ def private_volumes(container: VmSpec, siblings: Iterable[VmSpec]) -> frozenset[
     return mounted_volumes(container).difference(*map(mounted_volumes, siblings))
 
 
+def has_other_data(app_vm: VmSpec, container: VmSpec, siblings: Iterable[VmSpec]) -> bool:
+    """Whether an app VM has more volumes than a container's `private_volumes`, so that replacing its disks affects others."""
+    return len(app_vm.volumes) > len(private_volumes(container, siblings))
+
+
 def _written_volumes(spec: VmSpec) -> set[str]:
     guest = spec.guest or GuestOptions()
     return {mount.volume for mount in guest.shared if replace(guest, shared=(mount,)).writes_to_shared}

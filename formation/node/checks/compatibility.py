@@ -12,7 +12,7 @@ from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.spec import VmSpec
 from formation.core.spec.architectures import architecture_of, architectures_of, images_of, why_cannot_run
 from formation.core.spec.containers import containers_of
-from formation.core.spec.service_backups import private_volumes
+from formation.core.spec.service_backups import has_other_data
 from formation.node.queries.local import LocalNode
 from formation.pack.service import PackService
 from formation.state.service import StateService
@@ -98,8 +98,8 @@ def check_service_recovery(local: LocalNode, event: Event, object_id: str) -> No
             stays = event == VmRecovered(node_id=node_id) if isinstance(event, VmRecovered) else event.node_id in ("", node_id)
             app_vm = local.enclosing_vm(vm)
             siblings = [each.spec for each in containers_of(app_vm.vm_id, view.vms()) if each.vm_id != vm.vm_id]
-            has_other_data = len(app_vm.spec.volumes) > len(private_volumes(vm.spec, siblings))
-            if has_other_data and not stays and (node_id == local.node_id or local.is_live_member(node_id)):
+            affects_others = has_other_data(app_vm.spec, vm.spec, siblings)
+            if affects_others and not stays and (node_id == local.node_id or local.is_live_member(node_id)):
                 raise ConflictError(
                     f"{vm.spec.name} runs in {vm.spec.runs_in}, so this would replace the disks of all services there",
                     hint=f"if you mean that, name that VM: formation vm recover {vm.spec.runs_in}",

@@ -27,7 +27,6 @@ from formation.core.event.pins import VmPinned
 from formation.core.event.volumes import VolumeDetached
 from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.spec import Desired, VmPhase, VmSpec
-from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.service_backups import private_volumes, snapshot_point
 from formation.state.log.block import ValidatedOp
 from formation.state.machine.containers.requests import OWN_DISK_EVENTS, Parts, divide, divide_emptying, start_of_app_vm
@@ -154,11 +153,11 @@ class Forwarding:
 
     def _delete(self, op: ValidatedOp, apply_part: Callable[[ValidatedOp], str]) -> str:
         """Delete a container. As with a VM, that detaches its named volumes, unless another container mounts them."""
-        app_vm_id, mounted = self.app_vm_id(op.object_id), mounted_volumes(self.membership.spec(op.object_id))
+        app_vm_id, container = self.app_vm_id(op.object_id), self.membership.spec(op.object_id)
         if void := apply_part(op):
             return void
-        others = (mounted_volumes(self.membership.spec(vm_id)) for vm_id, _ in self.membership.containers(app_vm_id))
-        for name in sorted(mounted.difference(*others).intersection(self.membership.spec(app_vm_id).named_volumes)):
+        unused = private_volumes(container, self._specs_in(app_vm_id).values())
+        for name in sorted(unused.intersection(self.membership.spec(app_vm_id).named_volumes)):
             apply_part(replace(op, object_id=app_vm_id, event=VolumeDetached(name=name)))
         return ""
 
