@@ -121,7 +121,13 @@ class IntentSubmitter:
         self._forward_rate = Rate(count_max=FORWARDED_PER_MINUTE_MAX, per_key_max=FORWARDED_PER_NODE_MAX)
         local.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=INTENT_SIZE_MAX_BYTES)
 
-    async def submit(self, raw: bytes, *, is_skipped: Callable[[SignedIntent], bool] | None = None) -> Accepted:
+    async def submit(self, raw: bytes) -> Accepted:
+        """Parse an intent and submit it. Raises like `submit_parsed`."""
+        return await self.submit_parsed(parse_submitted(raw))
+
+    async def submit_parsed(
+        self, signed: SignedIntent, *, is_skipped: Callable[[SignedIntent], bool] | None = None
+    ) -> Accepted:
         """Validate a signed intent, write or forward it, and wait until it takes effect.
 
         Args:
@@ -133,10 +139,6 @@ class IntentSubmitter:
           QuorumError: the intent was stored, but no quorum confirmed it in time.
           UnavailableError: this node cannot write and cannot reach a voter.
         """
-        try:
-            signed = parse_intent(raw)
-        except DecodeError as exc:
-            raise UsageError(f"invalid intent: {exc.message}", hint="schemas/core.cddl defines the intent format") from exc
         now_ms = self._local.now_ms()
         check_verified_intent(signed, is_genuine=self._state.replica.intent_holds(signed), now_ms=now_ms)
         if self._is_repeated_step(signed) or (is_skipped is not None and is_skipped(signed)):
@@ -150,7 +152,7 @@ class IntentSubmitter:
         object_id, trace_id, prepared = await self._state.checked(check, is_write=True)
         self.latest.note(signed.account_id, signed.intent.created_ms, now_ms=now_ms)
         if prepared is None:
-            return await self._forward(raw)
+            return await self._forward(signed.signed.raw)
         token = await self._in_time(partial(self._state.append_op, *prepared, Level.FINAL))
         return Accepted(object_id=object_id, trace_id=trace_id, lane=token.lane, seq=token.seq)
 
@@ -437,3 +439,11 @@ def level_of(event: Event) -> Level:
     has_named_volumes = isinstance(event, VmSubmitted) and bool(event.named_volumes)
     needs_order = event.op_class is OpClass.ORDERED or has_named_volumes or event.record is RecordKind.IMAGE
     return Level.FINAL if needs_order else Level.CERTIFIED
+
+
+def parse_submitted(raw: bytes) -> SignedIntent:
+    """Parse a caller's intent without verifying its signature. Raises `UsageError`."""
+    try:
+        return parse_intent(raw)
+    except DecodeError as exc:
+        raise UsageError(f"invalid intent: {exc.message}", hint="schemas/core.cddl defines the intent format") from exc

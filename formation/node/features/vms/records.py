@@ -11,7 +11,7 @@ from formation.api.records import AccountRecordJson
 from formation.api.vms import GET_VM, LIST_VMS, STORE_SECRETS, Kept, ShownVm
 from formation.core.errors import DecodeError, UsageError
 from formation.core.event import ClaimMade
-from formation.core.intent import SignedIntent, parse_intent
+from formation.core.intent import SignedIntent
 from formation.core.model.activity import restore_key
 from formation.core.model.ingress import publication_in
 from formation.core.model.secret import SECRETS_SIZE_MAX_BYTES
@@ -25,7 +25,7 @@ from formation.node.legacy.separate_view import separate_view
 from formation.node.queries.local import LocalNode
 from formation.node.queries.members import show_node
 from formation.node.queries.vms import VmViews
-from formation.node.submit import IntentSubmitter
+from formation.node.submit import IntentSubmitter, parse_submitted
 from formation.releases import Capability
 from formation.vmm.allocator.reservations import Reservations
 from formation.vmm.secrets import SecretStore
@@ -118,12 +118,13 @@ class RecordsApi:
           QuorumError: the intent was stored, but no quorum confirmed it in time.
           UnavailableError: this node cannot write and cannot reach a voter.
         """
+        signed = parse_submitted(request.body)
         if request.is_own_client and not Capability.PRIVATE_ROUTES.is_in(request.client_version):
-            self._keep_private(parse_intent(request.body))
+            self._keep_private(signed)
         is_skipped = self._older_steps.is_needless if request.needs_older_form else None
-        accepted = await self._submitter.submit(request.body, is_skipped=is_skipped)
+        accepted = await self._submitter.submit_parsed(signed, is_skipped=is_skipped)
         if request.is_local:
-            await self._local.household.note_use(parse_intent(request.body).account_id)
+            await self._local.household.note_use(signed.account_id)
         return {
             "object_id": accepted.object_id,
             "trace_id": accepted.trace_id,
