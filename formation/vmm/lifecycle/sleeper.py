@@ -23,7 +23,6 @@ from formation.net.held_traffic import relay
 from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.pack.guest import SYNC_PROGRAM
 from formation.state.change_feed import Level
-from formation.supervision import contain, supervise
 from formation.vmm.containers.handle import Container
 from formation.vmm.devices.boot_request import boot_request
 from formation.vmm.guest.activity import ActivityMeter
@@ -41,6 +40,8 @@ from formation.vmm.plan import Goal, ReportedStatus, next_step
 from formation.vmm.runtime_state import RuntimeState
 
 log = structlog.get_logger(__name__)
+
+_RELAY_TASK = "relay of held connections"
 
 # A guest is read this often per idle time, so it sleeps at most a quarter later. A reading costs it one process.
 READING_COUNT = 4
@@ -96,10 +97,10 @@ class Sleeper:
         if vm is not None and vm is not sleep.followed:
             if isinstance(vm, SleepingVm):
                 sleep.followed, sleep.reserved_percent = vm, self._reserved_percent
-                self._workers.spawn(supervise, "waking on traffic", self._await_traffic, vm)
+                self._workers.spawn_supervised("waking on traffic", self._await_traffic, vm)
             elif record is not None and record.spec.sleep_after_s and vm.boot_ms is not None and not lacks_service(vm):
                 sleep.followed = vm
-                self._workers.spawn(contain, "idle detection", self._await_idle, vm)
+                self._workers.spawn("idle detection", self._await_idle, vm)
         if record is not None and not record.spec.runs_in and (vm is not None or record.status.is_asleep):
             self._report(record)
 
@@ -233,11 +234,11 @@ class Sleeper:
         try:
             for _ in range(round(HAND_OVER_S / POLL_S)):
                 for connection in sleeping.traffic.accept():
-                    self._workers.spawn(relay, connection, self._net.forwarder)
+                    self._workers.spawn(_RELAY_TASK, relay, connection, self._net.forwarder)
                 await trio.sleep(POLL_S)
         finally:
             for connection in sleeping.traffic.accept():
-                self._workers.spawn(relay, connection, self._net.forwarder)
+                self._workers.spawn(_RELAY_TASK, relay, connection, self._net.forwarder)
             await sleeping.end()
             self._supervisor.watch_soon(vm)
         await sleeping.discard()
@@ -265,7 +266,7 @@ class Sleeper:
         vm_id, runtime = sleeping.vm_id, self._observer.runtime(sleeping.vm_id)
         log.warning("vm.memory_not_restored", vm_id=vm_id, error=why)
         await sleeping.discard()
-        self._workers.spawn(self._relay_after_boot, vm_id, sleeping.traffic.accept())
+        self._workers.spawn(_RELAY_TASK, self._relay_after_boot, vm_id, sleeping.traffic.accept())
         runtime.post(Signal.CLEARED)
         runtime.sleep.failed_wake_count = 0
         runtime.notices = {Notice.MEMORY: f"booted from its disks, because its saved memory is unusable: {why}"}
@@ -282,7 +283,7 @@ class Sleeper:
                 await trio.sleep(POLL_S)
             stack.pop_all()
             for connection in connections:
-                self._workers.spawn(relay, connection, self._net.forwarder)
+                self._workers.spawn(_RELAY_TASK, relay, connection, self._net.forwarder)
 
     async def _prepare(self, record: VmRecord, vm: BootedVm) -> None:
         """Have the guest flush its disks, which is all that is left if its memory is lost, and check that it is still idle."""

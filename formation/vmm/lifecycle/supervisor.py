@@ -18,7 +18,7 @@ from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.core.spec.sealing import host_shares
 from formation.pack.guest import OVERDUE_PROGRAM
 from formation.state.change_feed import Level
-from formation.supervision import contain, supervise
+from formation.supervision import contain
 from formation.vmm.containers.handle import Container
 from formation.vmm.devices.folders.events import forward_events
 from formation.vmm.devices.folders.faults import CHECK_INTERVAL_S, find_division, find_fault
@@ -120,7 +120,7 @@ class ProcessSupervisor:
             if self._was_stopping_to_move(vm_id):
                 # Otherwise its end would look like the guest's own choice, after which the VM stays down.
                 runtime.post(Signal.STOP_BEGAN)
-            self._context.workers.spawn(supervise, "guest monitoring", self._watch, vm)
+            self._context.workers.spawn_supervised("guest monitoring", self._watch, vm)
 
     def _was_stopping_to_move(self, vm_id: str) -> bool:
         shown = self._state.view.vm(vm_id, Level.OBSERVED)
@@ -171,7 +171,7 @@ class ProcessSupervisor:
 
     def watch_soon(self, vm: BootedVm) -> None:
         """Watch a new process in the background until it exits."""
-        self._context.workers.spawn(supervise, "guest monitoring", self._watch, vm)
+        self._context.workers.spawn_supervised("guest monitoring", self._watch, vm)
         if not isinstance(vm, Container):
             self._on_started(vm)
 

@@ -24,7 +24,6 @@ from formation.core.spec.layout import options_of
 from formation.net.dns.index import Machine, Names, Presence, targets_of
 from formation.net.dns.zone import TTL_MESH_S
 from formation.net.rotation.announcer import Announcer
-from formation.supervision import supervise
 from formation.vmm.containers.handle import Container, is_dormant
 from formation.vmm.dependencies import State
 from formation.vmm.eviction import shall_run
@@ -87,7 +86,7 @@ class TrafficGate:
     announcer: Announcer
     runtimes: Mapping[str, RuntimeState]
     """The in-memory state by VM id."""
-    spawn: Callable[..., Any]
+    spawn_supervised: Callable[..., Any]
     """Starts a background task."""
 
     def __post_init__(self) -> None:
@@ -224,7 +223,7 @@ class TrafficGate:
             guest.checked_ports |= ports
         for port in ports - guest.checked_ports:
             guest.checked_ports.add(port)
-            self.spawn(supervise, "port check", self._check_port, guest, port)
+            self.spawn_supervised("port check", self._check_port, guest, port)
         if problem is Reason.CRASH_LOOP:
             return False
         # The guest reports only on the exposed ports, and the published ones may be others.

@@ -62,7 +62,7 @@ class Trials:
     def follow(self, vm_id: str) -> None:
         """Follow a VM's trial, if it has one that this node must run. Idempotent."""
         if vm_id not in self._following and self._on_trial(vm_id) is not None:
-            self._spawn(self._follow, vm_id)
+            self._spawn("update trial", self._follow, vm_id)
 
     def _on_trial(self, vm_id: str) -> tuple[VmRecord, Trial] | None:
         record = self._state.view.vm(vm_id)
@@ -152,7 +152,7 @@ class Trials:
         log.info("vm.trial_ended", vm_id=record.vm_id, revision=event.revision, failure=event.failure)
         old_root = progress.trial.previous_root_revision
         if not progress.failure and progress.guest is not None and old_root != record.spec.root_revision:
-            self._spawn(_remove_old_root, progress.guest, old_root)
+            self._spawn("removal of an old root", _remove_old_root, progress.guest, old_root)
 
 
 def _service_failure(guest: Guest) -> str:

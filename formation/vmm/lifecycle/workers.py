@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 import trio
 
-from formation.supervision import contain, contained, report_fault
+from formation.supervision import contain, contained, report_fault, supervise
 
 _TASK = "VM reconciliation"
 
@@ -72,12 +72,16 @@ class Workers:
 
     def schedule_at(self, vm_id: str, at: float) -> None:
         """Schedule a reconciliation at a time on trio's clock."""
-        self.spawn(self._schedule_later, vm_id, at)
+        self.spawn(_TASK, self._schedule_later, vm_id, at)
 
-    def spawn(self, task: Callable[..., Awaitable[Any]], *arguments: Any) -> None:
-        """Start a background task, unless the service has stopped. An error ends only that task."""
+    def spawn(self, name: str, task: Callable[..., Awaitable[Any]], *arguments: Any) -> None:
+        """Start a background task, unless the service has stopped. An error ends only that task, and is reported as `name`."""
         if self._nursery is not None:
-            self._nursery.start_soon(contain, "VM upkeep", task, *arguments)
+            self._nursery.start_soon(contain, name, task, *arguments)
+
+    def spawn_supervised(self, name: str, task: Callable[..., Awaitable[Any]], *arguments: Any) -> None:
+        """Like `spawn`, but restart the task whenever it fails."""
+        self.spawn(name, supervise, name, task, *arguments)
 
     async def _schedule_later(self, vm_id: str, at: float) -> None:
         await trio.sleep_until(at)

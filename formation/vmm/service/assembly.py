@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from formation.net.dns.index import Names
 from formation.net.rotation.announcer import Announcer
-from formation.supervision import Task, supervise
+from formation.supervision import Task
 from formation.vmm.allocator.autoscaler import Scaler
 from formation.vmm.allocator.placement import Placer
 from formation.vmm.containers.app_vms import AppVms
@@ -212,14 +212,16 @@ def _build_context(basis: Basis, storage: Storage, obstacles: Obstacles) -> Life
         mirrors=storage.mirrors,
         secrets=basis.secrets,
         host_devices=basis.host_devices,
-        traffic=TrafficGate(state=state, names=names, announcer=announcer, runtimes=runtimes, spawn=workers.spawn),
+        traffic=TrafficGate(
+            state=state, names=names, announcer=announcer, runtimes=runtimes, spawn_supervised=workers.spawn_supervised
+        ),
     )
 
 
 def _build_attachments(basis: Basis, workers: Workers) -> Attachments:
     from formation.vmm.containers.attached.service import Attachments
 
-    spawn = partial(workers.spawn, supervise, "NAS volumes")
+    spawn = partial(workers.spawn_supervised, "NAS volumes")
     return Attachments(
         state=basis.state, access=basis.net.access, hypervisor=basis.hypervisor, secrets=basis.secrets, spawn=spawn
     )

@@ -154,7 +154,7 @@ class DiskGrower:
             first = _Guest(allowed_bytes=stored_bytes, within_budget_s=trio.current_time())
             guest = self._guests.setdefault(vm, first)
             if _has_overrun(guest, budget_bytes=budget_bytes, stored_bytes=stored_bytes, load_bytes=load_bytes):
-                context.workers.spawn(self._stop, vm)
+                context.workers.spawn("stop after a disk overrun", self._stop, vm)
             # An incomplete disk cannot grow, and the pauses after such failures would delay the guest's caps.
             may_grow = runtime.doing is None and record.status.copy.activity != RESTORING
             self._update_guest(record, vm, guest, disks, budget_bytes=budget_bytes, room_bytes=room_bytes, may_grow=may_grow)
@@ -210,7 +210,7 @@ class DiskGrower:
             guest.regrow_count += 1
         if caps or sizes_gib or guest.has_small_file_system:
             guest.busy_until_s = math.inf
-            self.context.workers.spawn(self._send, vm, guest, caps, sizes_gib, budget_bytes)
+            self.context.workers.spawn("disk limits", self._send, vm, guest, caps, sizes_gib, budget_bytes)
 
     async def _send(
         self, vm: BootedVm, guest: _Guest, caps: dict[str, tuple[int, int]], sizes_gib: dict[str, int], budget_bytes: int

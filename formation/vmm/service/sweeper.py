@@ -87,7 +87,7 @@ class Sweeper:
 
     async def _spread_secrets(self) -> None:
         for digest, node_id in await self.context.secrets.sweep(self.context.placer.is_up):
-            self.context.workers.spawn(self.context.secrets.copy, digest, node_id)
+            self.context.workers.spawn("copies of secrets", self.context.secrets.copy, digest, node_id)
 
     def _whose_turn(self, waiting: Sequence[VmRecord]) -> Sequence[VmRecord]:
         half = SWEEP_UNPLACED_COUNT_MAX // 2

@@ -172,7 +172,7 @@ class Mirrors:
             if previous is not None and previous.identity == identity:
                 preparation.obstacle = previous.obstacle
             self._preparations[record.vm_id] = preparation
-            spawn(self._prepare, record, guest, volume, preparation)
+            spawn("preparation of host folders", self._prepare, record, guest, volume, preparation)
         with trio.move_on_after(BRIEF_WAIT_S):
             await preparation.ended.wait()
         return preparation.obstacle

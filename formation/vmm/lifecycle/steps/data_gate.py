@@ -37,7 +37,7 @@ class DataGate:
             if self._live.progress(paths := self._needed(record, step)) is not None:
                 if vm_id not in self._waiting:
                     self._waiting.add(vm_id)
-                    self._context.workers.spawn(self._wait, vm_id, paths)
+                    self._context.workers.spawn("wait for restored data", self._wait, vm_id, paths)
                 return True
         return False
 
