@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Set
+from collections.abc import Mapping, Set
 
 import trio
 
@@ -24,8 +24,6 @@ class AllowedAccess:
         """The accounts that may allow access to their own apps."""
         self.confirmed_here: Set[tuple[str, str]] = frozenset()
         """The apps whose permissions were first confirmed on this node."""
-        self.obstacles: dict[str, Callable[[], Awaitable[str]]] = {}
-        """For a permission, returns why this node could not honour it, or "". A plan shows that."""
         self.unusable: Set[str] = frozenset()
         """The permissions that had an obstacle at the last check."""
         self.changed = trio.Event()

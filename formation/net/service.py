@@ -52,7 +52,6 @@ from formation.net.host.public_address import (
     listening_of,
     source_address,
 )
-from formation.net.lan.service import LanService
 from formation.net.lease import Forward, NicLease, PortForwarder, RunningAppVm, RunningGuest, TapOffer
 from formation.net.linux.namespace import is_namespace
 from formation.net.mesh import MeshService, mac_of
@@ -126,8 +125,6 @@ class NetService:
         self.access = AllowedAccess()
         self.rules_of: Callable[[str], tuple[Rule, ...]] = lambda _: ()
         """Returns the egress rules of a VM's app. The node sets it."""
-        self.lan: LanService | None = None
-        """The node sets it."""
         self._reserving: list[Collection[PortMap]] = []
         self._kernel: KernelPorts | None = None
         self._kernel_retry_at = 0.0
@@ -195,8 +192,6 @@ class NetService:
         """Return once the mesh's firewall enforces the present state for every VM with an interface. Raises `HostError`."""
         if self._mesh is not None and self.vms_on_mesh():
             await self._mesh.reconcile()
-        if self.lan is not None:
-            await self.lan.reconcile()
 
     async def attach_nic(
         self,

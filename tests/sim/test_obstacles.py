@@ -61,12 +61,15 @@ def test_a_failover_waits_until_the_port_is_free():
 
 
 def test_a_fixed_address_counts_more_than_the_node_that_confirmed_it():
+    async def no_obstacle():
+        return None
+
     async def story(world, user, do):
         up = await set_up(world, user, USER, USER)
         for index in (0, 1):
-            net = world[index].network.net
-            net.access.obstacles.clear()
-            net.lan._uplinks = [uplink("eth0", f"192.168.{index}.2/24")]
+            lan = world[index].network.lan
+            lan.obstacle = no_obstacle
+            lan._uplinks = [uplink("eth0", f"192.168.{index}.2/24")]
         await do(up(STATELESS | {"x-formation": {"lan_address": "192.168.1.53"}}, yes=True))
         assert holder(world) == 1
 

@@ -17,7 +17,7 @@ import trio
 from formation.core.errors import HostError
 from formation.core.model.workload.gate import gate_of
 from formation.core.model.workload.host.access import LAN_ADDRESS
-from formation.core.model.workload.host.lan import LanLink
+from formation.core.model.workload.host.lan import LanLink, LanProblem
 from formation.core.spec import VmRecord
 from formation.core.spec.containers import enclosing_vm_id
 from formation.core.spec.lan import lan_options
@@ -39,7 +39,7 @@ RETRY_S = 10.0
 # Jumbo frames would need larger buffers in the guest.
 MTU_MAX = 1500
 
-Outcome = OpenLink | str
+Outcome = OpenLink | LanProblem
 """A link, or why it is not open."""
 
 
@@ -80,7 +80,7 @@ class LanService:
         """The host's interfaces, as `obstacle` has last read them."""
         self._lock = trio.Lock()
         self._needed = trio.Event()
-        self._refusals: dict[str, tuple[float, str]] = {}
+        self._refusals: dict[str, tuple[float, LanProblem]] = {}
         """For each device that could not be opened, when to try again, and the reason."""
         self.holders: Mapping[str, VmRecord] = {}
         """As `link_holders` returns them."""
@@ -94,15 +94,15 @@ class LanService:
             return ()
         return tuple(self._outcomes[holder.vm_id, position] for position in range(len(lan_options(holder.spec).links)))
 
-    async def obstacle(self) -> str:
-        """Return why this node could open no link even if that were allowed; empty if nothing is known."""
+    async def obstacle(self) -> LanProblem | None:
+        """Return why this node could open no link even if that were allowed; None if nothing is known."""
         try:
             self._find_devices()
             self._uplinks = await read_uplinks()
             check_any_uplink(self._uplinks)
         except (HostError, OSError) as exc:
             return _explain(exc)
-        return ""
+        return None
 
     def lacks_uplink(self, link: LanLink) -> bool:
         """Whether this host is known to have no interface for a link, as when it is on another LAN."""
@@ -187,9 +187,10 @@ class LanService:
         for each in sorted(possible, key=lambda each: each.device not in links):
             taken = {text for other in wanted if other.uplink == each.uplink for text in (other.mac, other.fixed_address)}
             if each.tap not in links:
-                reasons[each.record.vm_id, each.position] = "its VM is not running on the mesh"
+                reasons[each.record.vm_id, each.position] = LanProblem(cause="its VM is not running on the mesh")
             elif common := taken & {each.mac, each.fixed_address} - {""}:
-                reasons[each.record.vm_id, each.position] = f"another service has {min(common)}; give this one another address"
+                conflict = LanProblem(cause=f"another service has {min(common)}", hint="give this one another address")
+                reasons[each.record.vm_id, each.position] = conflict
             else:
                 wanted.append(each)
         return wanted, reasons
@@ -224,16 +225,16 @@ class LanService:
                 patches[Patch(device=each.device, tap=each.tap, mac=each.mac, gate=gate_of(each.record, gates))] = each
             elif each.device not in self._refusals:
                 await devices.remove(each.device)
-                self._refuse(each, "its interface has just been removed")
+                self._refuse(each, LanProblem(cause="its interface has just been removed"))
         await devices.connect(list(patches), links)
         for each in (each for each in patches.values() if not links[each.device].is_up):
             try:
                 await devices.bring_up(links[each.device])
             except HostError as exc:
-                self._refuse(each, f"{exc.message}; check that nothing else on the machine has {each.mac}")
+                self._refuse(each, LanProblem(cause=exc.message, hint=f"check that nothing else on the machine has {each.mac}"))
         return links
 
-    def _refuse(self, wanted: _Wanted, reason: str) -> None:
+    def _refuse(self, wanted: _Wanted, reason: LanProblem) -> None:
         self._refusals[wanted.device] = trio.current_time() + RETRY_S, reason
 
     def _describe(self, wanted: _Wanted, links: Mapping[str, Link]) -> OpenLink:
@@ -262,5 +263,7 @@ def _digest(*parts: object) -> str:
     return blake2b(repr(parts).encode(), digest_size=6).hexdigest()
 
 
-def _explain(error: HostError | OSError) -> str:
-    return f"{error.message}; {error.hint}" if isinstance(error, HostError) else str(error)
+def _explain(error: HostError | OSError) -> LanProblem:
+    if isinstance(error, HostError):
+        return LanProblem(cause=error.message, hint=error.hint)
+    return LanProblem(cause=str(error))

@@ -96,6 +96,7 @@ def assemble(
             state=state,
             pack=pack,
             net=net,
+            lan=network.lan,
             streams=p2p,
             hypervisor=hypervisor,
             sleep_reserved_percent=settings.sleep_reserved_percent,

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
 from formation.core.clock import NS_PER_S
 from formation.core.manifest import Manifest
+from formation.core.spec import VmRecord
 from formation.net.config.acl import Networks
 from formation.net.config.external_peers import Devices
 from formation.net.config.ipam import node_prefix, vm_address, vm_prefix
@@ -20,6 +22,7 @@ from formation.net.dns.zone import Zone
 from formation.net.ingress.open_ports import OpenPorts
 from formation.net.ingress.service import ROLE as INGRESS_ROLE
 from formation.net.ingress.service import IngressService
+from formation.net.lan.service import LanService
 from formation.net.mesh import MeshService
 from formation.net.nat.relay_server import RelayService
 from formation.net.nat.service import PathService
@@ -35,6 +38,7 @@ from formation.node.settings import NodeSettings
 from formation.node.wiring.mesh_backend import MakeFabric, choose_shortcut, share_port
 from formation.p2p.kad.wire import role_key
 from formation.p2p.service import P2pService, Reach
+from formation.state.change_feed import Level
 from formation.state.service import StateService
 
 if TYPE_CHECKING:
@@ -47,6 +51,7 @@ class Network:
 
     net: NetService
     mesh: MeshService
+    lan: LanService
     devices: Devices
     dns: DnsService
     ingress: IngressService
@@ -87,6 +92,9 @@ def build_network(
     settings, manifest, node_id, state, p2p = local.settings, local.manifest, local.node_id, local.state, local.p2p
     mesh, devices, names = _build_mesh(local, net, make_fabric)
     net.use_mesh(mesh)
+    lan = LanService(
+        mesh=mesh, access=net.access, containers=partial(_attached_containers, local, net), vm_mbit=settings.vm_mbit
+    )
     announcer = Announcer(is_member=local.is_member)
     p2p.serve_stream(ROTATION_PROTOCOL, announcer.serve)
     ingress = IngressService(
@@ -154,8 +162,24 @@ def build_network(
     if ingress.domains.all():
         p2p.provide(role_key(INGRESS_ROLE))
     return Network(
-        net=net, mesh=mesh, devices=devices, dns=dns, ingress=ingress, routed=routed, local_names=local_names, rotation=rotation
+        net=net,
+        mesh=mesh,
+        lan=lan,
+        devices=devices,
+        dns=dns,
+        ingress=ingress,
+        routed=routed,
+        local_names=local_names,
+        rotation=rotation,
     )
+
+
+def _attached_containers(local: LocalNode, net: NetService) -> Iterator[VmRecord]:
+    """Yield the containers that have an interface on this node, and are still placed here."""
+    for lease in net.leases():
+        record = local.state.view.vm(lease.vm_id, Level.OBSERVED) if lease.app_vm_id else None
+        if record is not None and record.placement is not None and record.placement.node_id == local.node_id:
+            yield record
 
 
 def _build_mesh(local: LocalNode, net: NetService, make_fabric: MakeFabric | None) -> tuple[MeshService, Devices, Names]:

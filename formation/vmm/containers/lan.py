@@ -9,13 +9,13 @@ import trio
 
 from formation.core.event import LanReported
 from formation.core.model.workload.host.access import HOST, LAN_ADDRESS
-from formation.core.model.workload.host.lan import PROBLEM_LENGTH_MAX, LanStatus
+from formation.core.model.workload.host.lan import LanProblem, LanStatus, encode_problem
 from formation.core.spec import VmRecord
 from formation.core.spec.lan import lan_options
+from formation.net.access import AllowedAccess
 from formation.net.containers.lan_plan import OpenLink, link_line, loopback_lines, parse_report
 from formation.net.containers.router_plan import Container
-from formation.net.lan.service import Outcome
-from formation.net.service import NetService
+from formation.net.lan.service import LanService, Outcome
 from formation.state.change_feed import Level
 from formation.vmm.dependencies import State
 
@@ -30,34 +30,39 @@ READING_PAUSE_S_MIN = 2.0
 READING_PAUSE_S_MAX = 30.0
 READING_PAUSE_DIVISOR = 10
 
-_NO_DHCP = "no DHCP server answers; set x-formation.lan_address to an address or to off, and see docs/reference/ports.md"
-_NOT_CONFIGURED = "its interface has lost the address; restart the app"
+_NO_DHCP = LanProblem(
+    cause="no DHCP server answers", hint="set x-formation.lan_address to an address or to off, and see docs/reference/ports.md"
+)
+_NOT_CONFIGURED = LanProblem(cause="its interface has lost the address", hint="restart the app")
+_PENDING = LanProblem(cause="it is still getting one")
 
 
 class GuestLan:
     """The links of one hypervisor process. `run_router` runs `agent router` in its guest."""
 
-    def __init__(self, *, state: State, net: NetService, run_router: Callable[..., Awaitable[bytes]]) -> None:
-        self._state, self._net, self._run_router = state, net, run_router
+    def __init__(
+        self, *, state: State, access: AllowedAccess, lan: LanService | None, run_router: Callable[..., Awaitable[bytes]]
+    ) -> None:
+        self._state, self._access, self._lan, self._run_router = state, access, lan, run_router
         self._changed_at_s, self._read_at_s = trio.current_time(), -math.inf
         self._seen: object = None
         self._settled_at_s = math.inf
 
     def inputs(self, containers: Collection[str]) -> object:
         """Return a value that changes with the links and the permissions."""
-        return self._net.access.changed, list(map(self._outcomes, containers))
+        return self._access.changed, list(map(self._outcomes, containers))
 
     async def plan_lines(self, containers: Mapping[str, Container]) -> list[str]:
         """Open the host's side of the links, and return the guest's. Raises `FormationError`."""
-        if self._net.lan is not None and any(lan_options(each.record.spec).links for each in containers.values()):
-            await self._net.lan.reconcile()
+        if self._lan is not None and any(lan_options(each.record.spec).links for each in containers.values()):
+            await self._lan.reconcile()
         lines = [link_line(each.number, link) for vm_id, each in containers.items() for link in self._open_links(vm_id)]
         return [*lines, *loopback_lines(list(containers.values()), self._state.view.vms(), may_reach_host=self._may_reach_host)]
 
     async def wait_for_addresses(self, container: Container) -> None:
         """Give a container that is about to start the time to get its addresses. Raises `FormationError`."""
         spec = container.record.spec
-        if self._net.lan is None or not lan_options(spec).links or spec.clone_of:
+        if self._lan is None or not lan_options(spec).links or spec.clone_of:
             return
         with trio.move_on_after(ADDRESS_WAIT_S_MAX):
             while not await self._has_addresses(container):  # noqa: ASYNC110 - only the guest knows
@@ -89,27 +94,27 @@ class GuestLan:
                 self._state.append_event_nowait(event, vm_id)
 
     def _status(self, vm_id: str, output: bytes) -> LanStatus:
-        if self._net.lan is None or not (outcomes := self._outcomes(vm_id)):
+        if self._lan is None or not (outcomes := self._outcomes(vm_id)):
             return LanStatus()
         (addresses, ports), links = parse_report(output), list(self._open_links(vm_id))
-        problems = [each for each in outcomes if isinstance(each, str)]
+        problems = [each for each in outcomes if isinstance(each, LanProblem)]
         for link in (link for link in links if link.position not in addresses):
             fault = _NOT_CONFIGURED if link.address else _NO_DHCP
-            problems.append(fault if trio.current_time() >= self._settled_at_s else "it is still getting one")
+            problems.append(fault if trio.current_time() >= self._settled_at_s else _PENDING)
         return LanStatus(
             addresses=tuple(addresses[link.position] for link in links if link.position in addresses),
-            ports=ports if self._net.lan.holders[vm_id].vm_id == vm_id else (),
-            problem=next(iter(problems), "")[:PROBLEM_LENGTH_MAX],
+            ports=ports if self._lan.holders[vm_id].vm_id == vm_id else (),
+            problem=encode_problem(problems[0]) if problems else "",
         )
 
     def _outcomes(self, vm_id: str) -> tuple[Outcome, ...]:
-        return () if self._net.lan is None else self._net.lan.outcomes(vm_id)
+        return () if self._lan is None else self._lan.outcomes(vm_id)
 
     def _open_links(self, vm_id: str) -> Iterator[OpenLink]:
         return (each for each in self._outcomes(vm_id) if isinstance(each, OpenLink))
 
     def _is_allowed(self, record: VmRecord) -> bool:
-        return self._net.access.allows(record, LAN_ADDRESS)
+        return self._access.allows(record, LAN_ADDRESS)
 
     def _may_reach_host(self, record: VmRecord, port: int) -> bool:
-        return self._net.access.allows(record, f"{HOST}:{port}")
+        return self._access.allows(record, f"{HOST}:{port}")

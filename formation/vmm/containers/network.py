@@ -22,6 +22,7 @@ from formation.core.spec.sealing import is_offline
 from formation.core.units import MIB
 from formation.net.containers.namespaces import Membership, assign_namespaces, network_of, private_address
 from formation.net.containers.router_plan import Container, MeshRoutes, parse_listing, write_plan
+from formation.net.lan.service import LanService
 from formation.net.lease import TapAnswer, TapOffer
 from formation.net.service import NetService
 from formation.pack.guest import AGENT_PROGRAM
@@ -71,8 +72,8 @@ class _Router:
 class ContainerNetworks:
     """Connects the containers of this node's app VMs."""
 
-    def __init__(self, *, state: State, net: NetService) -> None:
-        self._state, self._net = state, net
+    def __init__(self, *, state: State, net: NetService, lan: LanService | None) -> None:
+        self._state, self._net, self._lan = state, net, lan
         self._routers: dict[str, _Router] = {}
 
     async def prepare(self, app_vm: BootedVm, container_id: str) -> None:
@@ -142,7 +143,9 @@ class ContainerNetworks:
 
     def _router(self, vm: BootedVm) -> _Router:
         self._routers = {vm_id: each for vm_id, each in self._routers.items() if not each.vm.has_ended}
-        new = _Router(vm, GuestLan(state=self._state, net=self._net, run_router=partial(_run_router, vm)))
+        new = _Router(
+            vm, GuestLan(state=self._state, access=self._net.access, lan=self._lan, run_router=partial(_run_router, vm))
+        )
         if vm.has_ended:
             return new
         if vm.vm_id not in self._routers or self._routers[vm.vm_id].vm is not vm:

@@ -11,7 +11,7 @@ removes the copy once the VM is known to belong to another node.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -100,6 +100,8 @@ class MigrationTarget:
     leases: Leases
     copies: Copies
     clock: Clock
+    apply_firewalls: Callable[[], Awaitable[None]]
+    """Returns once the mesh and the LAN links enforce the present state."""
     lack: Callable[[VmRecord], str]
     """Returns why this node cannot take a VM now; empty if it can."""
     schedule: Callable[[str, float], None]
@@ -126,7 +128,7 @@ class MigrationTarget:
     async def _close_gate(self, record: VmRecord) -> None:
         """Apply a gate that this node may have learned of only together with the lease."""
         if gate_of(record, gates_of(self.state.view.workflows())) is not Gate.OPEN:
-            await self.net.apply_firewall()
+            await self.apply_firewalls()
             await self.hypervisor.apply_gate(record.vm_id)
 
     async def take(self, record: VmRecord) -> MigrationResult:

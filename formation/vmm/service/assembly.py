@@ -49,7 +49,9 @@ if TYPE_CHECKING:
 def build_vmm(basis: Basis) -> VmmService:
     """Construct the service without starting it. Raises `UnreadableFileError` if a node-wide file cannot be read."""
     node_id, state, storage = basis.node_id, basis.state, Storage(basis)
-    obstacles = Obstacles(node_id=node_id, state=state, streams=basis.streams, net=basis.net, is_live=basis.is_live)
+    obstacles = Obstacles(
+        node_id=node_id, state=state, streams=basis.streams, net=basis.net, lan=basis.lan, is_live=basis.is_live
+    )
     context = _build_context(basis, storage, obstacles)
     placer, observer, scaler = context.placer, context.observer, context.observer.scaler
     deadlines, grower = GuardDeadlines(context, basis.guards), DiskGrower(context, storage.capacity)
@@ -101,7 +103,7 @@ def build_vmm(basis: Basis) -> VmmService:
         memory=basis.memory,
     )
     originals = MovedOriginals(state=state, streams=basis.streams, retention=storage.retention, is_up=placer.is_up)
-    gate = GateKeeper(context)
+    gate = GateKeeper(context, basis.apply_firewalls)
     return VmmService(
         context=context,
         steps=steps,
@@ -168,7 +170,7 @@ def _build_context(basis: Basis, storage: Storage, obstacles: Obstacles) -> Life
         pack=basis.pack,
         clock=clock,
         logs=ContainerLogs(basis.data_dir),
-        networks=ContainerNetworks(state=state, net=net),
+        networks=ContainerNetworks(state=state, net=net, lan=basis.lan),
         runtimes=runtimes,
         schedule=workers.schedule,
     )
@@ -254,6 +256,7 @@ def _build_migration(
         leases=leases,
         copies=copies,
         clock=basis.clock,
+        apply_firewalls=basis.apply_firewalls,
         lack=placer.rejection_reason,
         schedule=workers.schedule_in,
     )

@@ -12,6 +12,7 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.ids import NodeId
 from formation.core.spec import Resources
 from formation.net.dns.index import Names
+from formation.net.lan.service import LanService
 from formation.net.rotation.announcer import Announcer
 from formation.net.service import NetService
 from formation.pack.kernel.store import KernelStore
@@ -55,6 +56,8 @@ class Basis:
     """Tells which VMs are published. Without it, none is."""
     announcer: Announcer | None = None
     """Announces which VMs may get traffic."""
+    lan: LanService | None = None
+    """Without it, no container gets a link to the LAN."""
     key: KeyPair | None = None
     """Without the node's key, other nodes reject its receipts for copies."""
     kernels: KernelStore | None = None
@@ -80,3 +83,9 @@ class Basis:
             node_id=node_id, state=state, streams=self.streams, data_dir=data_dir, is_live=self.is_live
         )
         self.guards = Guards(self.hypervisor)
+
+    async def apply_firewalls(self) -> None:
+        """Return once the mesh's firewall and the LAN links enforce the present state. Raises `HostError`."""
+        await self.net.apply_firewall()
+        if self.lan is not None:
+            await self.lan.reconcile()

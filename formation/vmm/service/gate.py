@@ -5,6 +5,8 @@ A new process or interface needs nothing from here, because the hypervisor and t
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 import structlog
 import trio
 
@@ -22,8 +24,8 @@ RETRY_S = 5.0
 class GateKeeper:
     """Closes and opens the gates on both of a VM's interfaces."""
 
-    def __init__(self, context: LifecycleContext) -> None:
-        self._state, self._net, self._hypervisor = context.state, context.net, context.hypervisor
+    def __init__(self, context: LifecycleContext, apply_firewalls: Callable[[], Awaitable[None]]) -> None:
+        self._state, self._hypervisor, self._apply_firewalls = context.state, context.hypervisor, apply_firewalls
         self._lock = trio.Lock()
         self._applied: Gates = {}
         self._seen: Gates = {}
@@ -66,7 +68,7 @@ class GateKeeper:
             except HostError as exc:
                 failures.append(exc)
         if self._serial:
-            await self._net.apply_firewall()
+            await self._apply_firewalls()
         if failures:
             raise failures[0]
 

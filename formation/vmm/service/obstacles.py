@@ -21,6 +21,7 @@ from formation.core.spec import VmSpec
 from formation.core.spec.access import required_access
 from formation.core.spec.lan import lan_options
 from formation.net.host.public_address import LOOPBACK
+from formation.net.lan.service import LanService
 from formation.net.service import NetService
 from formation.releases import Capability
 from formation.vmm.allocator.apps import specs_in_use
@@ -49,9 +50,16 @@ class Obstacles:
     """Finds this node's obstacles, and keeps those of the other members."""
 
     def __init__(
-        self, *, node_id: NodeId, state: State, streams: Streams, net: NetService, is_live: Callable[[NodeId], bool]
+        self,
+        *,
+        node_id: NodeId,
+        state: State,
+        streams: Streams,
+        net: NetService,
+        lan: LanService | None,
+        is_live: Callable[[NodeId], bool],
     ) -> None:
-        self._node_id, self._state, self._net = node_id, state, net
+        self._node_id, self._state, self._net, self._lan = node_id, state, net, lan
         self._own = ObstacleReport({})
         self._checked_apps: Collection[AppRecord] = ()
         self._checked_at_s = -math.inf
@@ -105,7 +113,7 @@ class Obstacles:
                 yield _key(owner, spec), why
 
     def _reasons(self, spec: VmSpec, reserved: Collection[tuple[str, int]]) -> Iterator[str]:
-        forwarder, lan = self._net.forwarder, self._net.lan
+        forwarder, lan = self._net.forwarder, self._lan
         for address, ports in (("", spec.publish), (LOOPBACK, spec.local_ports)):
             keys = ((port.transport, port.host_port) for port in ports if port.host_port)
             # A probe must not take a port that a hypervisor is about to bind.

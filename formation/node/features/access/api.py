@@ -20,6 +20,7 @@ from formation.core.ids import NodeId, check_label, public_key_of_account
 from formation.core.linux.private_ranges import own_addresses
 from formation.core.model.workload.host.access import (
     ACCESS_VERB,
+    LAN_ADDRESS,
     PERMISSION_COUNT_MAX,
     Destination,
     allow_command,
@@ -29,6 +30,7 @@ from formation.core.model.workload.host.access import (
 )
 from formation.core.spec import VmRecord
 from formation.net.access import AllowedAccess
+from formation.net.lan.service import LanService
 from formation.node.features.access.egress import EgressKeeper
 from formation.node.features.access.store import AccessStore
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
@@ -76,11 +78,12 @@ class AccessApi:
         local: LocalNode,
         owners: OwnerSettings,
         access: AllowedAccess,
+        lan: LanService,
         store: AccessStore,
         keeper: EgressKeeper,
         publish: Callable[[], Awaitable[None]],
     ) -> None:
-        self._local, self._owners, self._access = local, owners, access
+        self._local, self._owners, self._access, self._lan = local, owners, access, lan
         self._store, self._keeper, self._publish = store, keeper, publish
         local.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=REQUEST_SIZE_MAX_BYTES)
 
@@ -185,6 +188,11 @@ class AccessApi:
             raise DeniedError("it shows that only to its owner's other nodes", hint="connect to one of those")
         return encode(await self._report(subject))
 
+    async def _obstacles(self) -> dict[str, str]:
+        """Return why this node could not honour a permission, by permission. A plan shows that."""
+        obstacle = await self._lan.obstacle()
+        return {} if obstacle is None else {LAN_ADDRESS: str(obstacle)}
+
     async def _report(self, subject: Subject) -> NodeAccess:
         local, problem = self._local, ""
         vms = [vm for vm in self._vms(subject) if vm.placement and vm.placement.node_id == local.node_id]
@@ -203,7 +211,7 @@ class AccessApi:
             denied=self._store.denied(subject.owner, subject.app),
             vm_reach=list(filter(is_permission, reach)),
             addresses=list(own_addresses()[:ADDRESS_COUNT_MAX]) if allowed else [],
-            obstacles={permission: why for permission, find in self._access.obstacles.items() if (why := await find())},
+            obstacles=await self._obstacles(),
             blocked=await self._keeper.blocked(vms),
             problem=problem,
         )

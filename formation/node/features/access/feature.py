@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from formation.net.lan.service import LanService
 from formation.net.service import NetService
 from formation.node.advertise import Advertiser
 from formation.node.feature import Feature
@@ -18,7 +19,7 @@ from formation.vmm.hypervisor.interface import Hypervisor
 
 
 def access_feature(
-    local: LocalNode, owners: OwnerSettings, net: NetService, hypervisor: Hypervisor, advertiser: Advertiser
+    local: LocalNode, owners: OwnerSettings, net: NetService, lan: LanService, hypervisor: Hypervisor, advertiser: Advertiser
 ) -> Feature:
     """Declare the feature."""
     store, keeper = AccessStore(local, owners, net.access), EgressKeeper(local, net, hypervisor)
@@ -31,6 +32,6 @@ def access_feature(
             Task("access of removed apps", store.follow_removals),
             Task("access labels", publisher.run),
         ],
-        routes=AccessApi(local, owners, net.access, store, keeper, publisher.publish).routes(),
+        routes=AccessApi(local, owners, net.access, lan, store, keeper, publisher.publish).routes(),
         problems=[store.problems],
     )

@@ -95,7 +95,7 @@ async def test_a_broadcast_reaches_only_the_container_and_only_while_that_is_all
     home.restart()
     assert await home.reconcile() == link
     home.access.replace({})
-    assert "formation app allow shop lan-address" in await home.reconcile()
+    assert "formation app allow shop lan-address" in (await home.reconcile()).hint
     assert not home.arrives(home.container, home.client, CLIENT)
     assert run(home.mesh, "ip link show type macvlan; nft list ruleset") == ""
 
@@ -124,18 +124,18 @@ async def test_a_gate_passes_dhcp_and_discards_a_pending_response(home: Home, ga
 
 async def test_an_address_has_one_holder(home: Home) -> None:
     run(home.client, f"ip address add {ADDRESS}/24 dev eth0")
-    assert f"has {ADDRESS}" in await home.reconcile()
+    assert f"has {ADDRESS}" in (await home.reconcile()).cause
     run(home.client, f"ip address del {ADDRESS}/24 dev eth0")
     home.restart()
     assert isinstance(await home.reconcile(), OpenLink)
     home.records.append(older := replace(on_lan("b", "other", LanLink(address=ADDRESS)), created_ms=-1))
-    assert f"another service has {ADDRESS}" in await home.reconcile(older)
+    assert f"another service has {ADDRESS}" in (await home.reconcile(older)).cause
 
 
 async def test_an_instance_that_still_runs_elsewhere_keeps_its_link(home: Home) -> None:
     home.records = [on_lan("a", "dns", LanLink(mac=MAC))]
     run(home.client, f"ip link set eth0 address {MAC}; ip address add fe80::ff:fe00:53/64 dev eth0 nodad")
-    assert "another instance" in await home.reconcile()
+    assert "another instance" in (await home.reconcile()).cause
     assert run(home.mesh, "ip link show type macvlan") == ""
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import msgspec
@@ -13,6 +14,7 @@ LISTENING_PORT_COUNT_MAX = 32
 # Every node stores them in the container's record.
 LOOPBACK_PORT_COUNT_MAX = 64
 PROBLEM_LENGTH_MAX = 400
+_HINT_SEPARATOR = "; "
 BROADCAST_PORTS = (67, 68, 137, 138, 1900, 3702, 5353)
 """DHCP, NetBIOS, SSDP, WS-Discovery and mDNS. Publishing them is of no use, and their host often has them itself."""
 
@@ -63,4 +65,29 @@ class LanStatus(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     ports: Annotated[tuple[_Port, ...], msgspec.Meta(max_length=LISTENING_PORT_COUNT_MAX)] = ()
     """The TCP ports that listen on all addresses. Only one of the containers in a namespace has them."""
     problem: Annotated[str, msgspec.Meta(max_length=PROBLEM_LENGTH_MAX)] = ""
-    """Why a link has no address."""
+    """Why a link has no address, as `encode_problem` returns it; empty if all have one."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LanProblem:
+    """Why a link has no address, and what its owner can do about that."""
+
+    cause: str
+    hint: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.cause}{_HINT_SEPARATOR}{self.hint}" if self.hint else self.cause
+
+
+def encode_problem(problem: LanProblem) -> str:
+    """Return the stored form of a problem: `CAUSE; HINT` or `CAUSE`, cut to `PROBLEM_LENGTH_MAX` characters.
+
+    `LanStatus` is replicated, and older nodes write it and reject unknown fields. So the hint cannot have a field of its own.
+    """
+    return str(problem)[:PROBLEM_LENGTH_MAX]
+
+
+def decode_problem(stored: str) -> LanProblem:
+    """Read the form of `encode_problem`. The cause ends at the first separator, and the hint may contain further ones."""
+    cause, _, hint = stored.partition(_HINT_SEPARATOR)
+    return LanProblem(cause=cause, hint=hint)
