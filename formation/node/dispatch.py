@@ -11,6 +11,7 @@ harmless, and each service's periodic sweep covers lost ones.
 | a VM's networks, owner or IPv4 address changed (final), or a node's record changed | the mesh |
 | an ingress claim, or a handle or name that entitles to one, changed | the mesh |
 | a node's record changed, a node connected or disconnected, or a volume was released | unplaced VMs |
+| a node's record or an account's records, such as its apps, changed | this node's placement obstacles |
 | a local image was added or removed, or this node started or was admitted | this node's published image list |
 
 Ordered operations take effect only when final, so their certification is ignored.
@@ -101,6 +102,7 @@ class Dispatch:
                 if isinstance(item, Gap):
                     # The missed events may concern any VM.
                     self._mesh.reconcile_nowait()
+                    self._vmm.obstacles.note_change()
                     await self._reconcile_all(only_unplaced=False)
                 elif item.level is not Level.OBSERVED:
                     await self._on_change(item)
@@ -116,6 +118,8 @@ class Dispatch:
         is_moved = vm_id is not None and change.verb not in _BACKUP_VERBS
         if is_moved or ((change.record is RecordKind.NODE or is_attached or is_published) and not change.void):
             self._mesh.reconcile_nowait()
+        if change.topic in (Topic.NODE, Topic.ACCOUNT) and not change.void:
+            self._vmm.obstacles.note_change()
         if change.verb in _DEFINING_VERBS:
             self._vmm.secrets.note_definition()
         if vm_id is not None:

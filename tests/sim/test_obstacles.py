@@ -74,3 +74,26 @@ def test_a_fixed_address_counts_more_than_the_node_that_confirmed_it():
         assert holder(world) == 1
 
     play(story, node_count=2, is_deployed=False)
+
+
+def test_a_node_without_a_choice_of_hosts_does_not_poll(monkeypatch):
+    checks = []
+
+    async def story(world, user, do):
+        await trio.sleep(10)
+        monkeypatch.setattr(world[0].vmm.obstacles, "_are_used", lambda: checks.append(trio.current_time()))
+        await trio.sleep(60)
+
+    play(story, is_deployed=False)
+    assert checks == []
+
+
+def test_the_other_nodes_learn_of_a_new_apps_obstacle_at_once():
+    async def story(world, user, do):
+        up = await set_up(world, user, USER, USER)
+        world[1].network.routed.is_of_ingress = lambda port: port == 8080
+        await do(up(STATELESS | {"ports": ["8080:80"]}))
+        await trio.sleep(2)
+        assert list(world[0].vmm.obstacles.of(USER.account_id, app_vm(world).spec)) == [world.node_ids[1]]
+
+    play(story, node_count=2, is_deployed=False)

@@ -51,6 +51,7 @@ from formation.vmm.service.explanations import Explanations
 from formation.vmm.service.gate import GateKeeper
 from formation.vmm.service.guard_deadlines import GuardDeadlines
 from formation.vmm.service.guest_access import GuestAccess
+from formation.vmm.service.obstacles import Obstacles
 from formation.vmm.service.sweeper import Sweeper
 from formation.vmm.service.use import Uses
 
@@ -81,6 +82,7 @@ class VmmService:
     guests: GuestAccess
     jobs: JobRunner
     kernels: GuestKernels
+    obstacles: Obstacles
     reservations: Reservations
     scaler: Scaler
     secrets: SecretStore

@@ -137,6 +137,7 @@ def build_vmm(basis: Basis) -> VmmService:
         guests=GuestAccess(context, steps.sleeper),
         jobs=steps.jobs,
         kernels=context.kernels,
+        obstacles=obstacles,
         reservations=storage.reservations,
         scaler=scaler,
         secrets=basis.secrets,

@@ -29,9 +29,11 @@ from formation.vmm.dependencies import State, Streams
 from formation.vmm.service.reports import Reports
 
 PROTOCOL = "/formation/obstacles/1"
-# How soon the other nodes learn that this one declines a new app.
-POLL_S = 2.0
-# How soon a port that a program of the host has taken or freed is noticed.
+# A burst of changes causes one check. The other nodes learn this soon that this one declines a new app.
+SETTLE_S = 0.5
+# While nothing is reported, this covers a change without an event, such as an installed snapshot.
+SWEEP_S = 300.0
+# How soon a port that a program of the host has taken or freed is noticed. The kernel has no event for that.
 CHECK_S = 10.0
 # The services that a check covers, those of the node's owners first. Each of their ports binds a socket.
 SERVICE_COUNT_MAX = 256
@@ -63,6 +65,7 @@ class Obstacles:
         self._own = ObstacleReport({})
         self._checked_apps: Collection[AppRecord] = ()
         self._checked_at_s = -math.inf
+        self._changed = trio.Event()
         self._reports = Reports(
             PROTOCOL,
             empty=self._own,
@@ -71,6 +74,7 @@ class Obstacles:
             state=state,
             streams=streams,
             is_live=is_live,
+            on_due=self.note_change,
         )
 
     def of(self, owner: str, spec: VmSpec) -> dict[str, str]:
@@ -81,13 +85,23 @@ class Obstacles:
         reports[self._node_id] = self._own_report()
         return {node_id: why for node_id, report in reports.items() if (why := report.reasons.get(_key(owner, spec)))}
 
+    def note_change(self) -> None:
+        """Note that an app, a node's record or a connection may have changed."""
+        self._changed.set()
+
     async def run(self) -> None:
         """Send this node's report until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
+                self._changed = trio.Event()
                 if self._are_used():
                     self._reports.share(self._own_report(), nursery)
-                await trio.sleep(POLL_S)
+                    wake_at_s = min(self._checked_at_s + CHECK_S, self._reports.next_retry_s())
+                else:
+                    wake_at_s = trio.current_time() + SWEEP_S
+                with trio.move_on_at(wake_at_s):
+                    await self._changed.wait()
+                    await trio.sleep(SETTLE_S)
 
     def _are_used(self) -> bool:
         view = self._state.view

@@ -60,6 +60,7 @@ class Reports(Generic[T]):
     Args:
       empty: the report that says nothing. It is not repeated.
       is_news: whether the second report differs enough from the first to be sent at once.
+      on_due: called when a peer connects or a request ends, after which `share` may have something to send.
     """
 
     def __init__(
@@ -73,8 +74,9 @@ class Reports(Generic[T]):
         streams: Streams,
         is_live: Callable[[NodeId], bool],
         is_news: Callable[[T, T], bool] = operator.ne,
+        on_due: Callable[[], None] = lambda: None,
     ) -> None:
-        self._protocol, self._empty, self._is_news = protocol, empty, is_news
+        self._protocol, self._empty, self._is_news, self._on_due = protocol, empty, is_news, on_due
         self._node_id, self._state, self._streams, self._is_live = node_id, state, streams, is_live
         self._received: dict[str, tuple[T, float]] = {}
         """Member -> its report, and when that expires."""
@@ -102,6 +104,11 @@ class Reports(Generic[T]):
             sent = self._sent[peer] = _Sent(report, trio.current_time(), math.inf)
             nursery.start_soon(self._send, peer, sent, encode(report))
 
+    def next_retry_s(self) -> float:
+        """Return when the first pause after a failed request ends, on trio's clock; infinity if there is none."""
+        now_s = trio.current_time()
+        return min((sent.blocked_until_s for sent in self._sent.values() if sent.blocked_until_s > now_s), default=math.inf)
+
     def _is_due(self, sent: _Sent[T], report: T) -> bool:
         now_s = trio.current_time()
         if now_s < sent.blocked_until_s:
@@ -122,6 +129,7 @@ class Reports(Generic[T]):
         finally:
             if not is_sent:
                 sent.report, sent.blocked_until_s = None, sent.at_s + SEND_TIMEOUT_S
+            self._on_due()
 
     async def receive(self, peer: NodeId, payload: bytes) -> bytes:
         """Store a member's report. Raises `DeniedError` or `DecodeError`."""
@@ -141,6 +149,7 @@ class Reports(Generic[T]):
         if peer in self._sent:
             # It may have restarted.
             self._sent[peer].report = None
+        self._on_due()
 
     def _forget(self, node_id: str) -> None:
         self._received.pop(node_id, None)

@@ -48,7 +48,7 @@ class Woken:
 
     def __init__(self) -> None:
         self.vm_ids: list[str] = []
-        self.deadlines = self.secrets = self
+        self.deadlines = self.secrets = self.obstacles = self
         self.refresh_count = 0
         self.may_return = trio.Event()
         self.may_return.set()
@@ -59,6 +59,9 @@ class Woken:
 
     def note_definition(self) -> None:
         """No VM of these tests has secrets."""
+
+    def note_change(self) -> None:
+        """No VM of these tests has obstacles."""
 
     def refresh(self) -> None:
         self.refresh_count += 1
