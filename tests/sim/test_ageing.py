@@ -5,6 +5,7 @@ import gc
 import pytest
 import trio
 
+from formation.backup.target.ledger import Ledger
 from formation.state.change_feed import Feed
 from formation.state.replica.positions import Positions
 from tests.sim.nodes.ageing import DAY_S, container_sizes, deploy, live_a_day, measure, move_in, query_costs
@@ -35,6 +36,27 @@ def test_each_further_app_adds_the_same_cost_to_a_query():
     play_story(story, node_count=1)
     few, more, many = costs
     assert {name for name in many if many[name] - more[name] > 1.1 * (more[name] - few[name])} == set()
+
+
+def test_a_backup_reads_no_summaries_of_other_apps(monkeypatch):
+    read = []
+
+    def summary(ledger, name, summary=Ledger.summary):
+        read.append(name.app)
+        return summary(ledger, name)
+
+    async def story(world, user):
+        await move_in(world, user, 3)
+        await trio.sleep(60)
+        for app in ("app1", "app2", "app0"):
+            await user._terminal.run(lambda cloud, app=app: cloud.apps.backup(app), 0)
+        assert set(read) == {"app0", "app1", "app2"}
+        read.clear()
+        await user._terminal.run(lambda cloud: cloud.apps.backup("app0"), 0)
+        assert set(read) == {"app0"}
+
+    monkeypatch.setattr(Ledger, "summary", summary)
+    play_story(story, node_count=1)
 
 
 def test_consensus_forgets_closed_lanes_and_final_views():

@@ -13,6 +13,7 @@ import trio
 from msgspec.structs import replace
 
 from formation.api.backups import BackupProgress
+from formation.backup.target.record import SavedFolder
 from formation.backup.target.watch import SilentTargetError
 from formation.core.errors import ConflictError, FormationError, NotFoundError
 from formation.node.features.backups.targets.connection import Connection
@@ -20,6 +21,17 @@ from formation.node.features.backups.targets.settings import AppResult, Health, 
 
 # Jobs that follow each other share their logins, of which `ufw limit` counts those within 30 s.
 IDLE_S_MAX = 30.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AppFolders:
+    """The host folders that an app's records name."""
+
+    records: frozenset[tuple[str, int]]
+    """The names and sizes of the app's record files, as the target listed them."""
+    folders: tuple[SavedFolder, ...]
+    is_complete: bool
+    """Whether every record could be read."""
 
 
 @dataclass(slots=True)
@@ -36,6 +48,8 @@ class Entry:
     """Taken to read for the repair of another target."""
     attempts: dict[str, deque[frozenset[str]]] = field(default_factory=dict)
     """Maps each app to the packs that its latest failed backups needed."""
+    app_folders: dict[Path, AppFolders] = field(default_factory=dict)
+    """Caches what `Visit.saved_folders` has read, by the path of the app's index."""
     is_scheduled: bool = False
     is_removed: bool = False
     _turn: trio.Lock = field(default_factory=trio.Lock)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import ParamSpec, TypeVar
 
 from formation.backup.store import storage_errors
@@ -17,7 +18,7 @@ from formation.backup.target.repository import Repository
 from formation.backup.target.storage import AbsentTargetError, Storage, read_marker
 from formation.core.errors import UnavailableError
 from formation.node.features.backups.targets.connection import Connection, index_path
-from formation.node.features.backups.targets.entry import Entry
+from formation.node.features.backups.targets.entry import AppFolders, Entry
 from formation.node.features.backups.targets.settings import StoredTarget
 from formation.node.features.backups.targets.transfers import Transfers
 from formation.node.queries.local import LocalNode
@@ -30,6 +31,8 @@ T = TypeVar("T")
 
 # A disk for each day of the week, and a spare. The index of any further one is built again when it returns.
 DISK_COUNT_MAX = 8
+# The records and folders of one app that stay in memory. The default retention keeps 44 records.
+CACHED_COUNT_MAX = 512
 
 
 @dataclass(slots=True)
@@ -91,6 +94,7 @@ class Visit:
     @asynccontextmanager
     async def repository(self, app: str) -> AsyncIterator[Repository]:
         """Open an app's backups."""
+        self.entry.app_folders.pop(self._index_path(app), None)
         async with self.connection.packs(app, self.target.key.writer, self.entry.cache) as packs:
             repository = await self.run(Repository, self.storage, packs, app, self.target.key)
             if repository.marker != self.target.disk:
@@ -104,17 +108,39 @@ class Visit:
             yield repository
 
     async def saved_folders(self) -> tuple[list[SavedFolder], bool]:
-        """Return the folders of all backups, and whether every record could be read. No repository may be open."""
+        """Return the folders of all backups, and whether every record could be read. No repository may be open.
 
-        def read() -> tuple[list[SavedFolder], bool]:
-            listed, key, summaries = self.storage.list(RECORDS_FOLDER), self.target.key, []
-            for app in self.apps:
-                with closing(PackIndex(index_path(self.entry.cache, app, key.writer))) as index:
-                    ledger = Ledger(self.storage, index, app, key, listed)
-                    summaries += [ledger.summary(name) for name in ledger.names()]
-            return [folder for each in summaries if each is not None for folder in each.folders], None not in summaries
+        An app's summaries are read again only if its repository has been opened, or the target lists other records for it.
+        """
+        by_index = await self.run(self._find_folders)
+        self.entry.app_folders = {path: found for path, found in by_index.items() if _may_cache(found)}
+        folders: list[SavedFolder] = []
+        for found in by_index.values():
+            folders += found.folders
+        return folders, all(found.is_complete for found in by_index.values())
 
-        return await self.run(read)
+    def _find_folders(self) -> dict[Path, AppFolders]:
+        listed = self.storage.list(RECORDS_FOLDER)
+        return {self._index_path(app): self._folders_of(app, listed) for app in self.apps}
+
+    def _folders_of(self, app: str, listed: Mapping[str, int]) -> AppFolders:
+        path, key = self._index_path(app), self.target.key
+        prefix = f"{app}.{key.writer}."
+        records = frozenset((file, size_bytes) for file, size_bytes in listed.items() if file.startswith(prefix))
+        cached = self.entry.app_folders.get(path)
+        if cached is not None and cached.records == records:
+            return cached
+        with closing(PackIndex(path)) as index:
+            ledger = Ledger(self.storage, index, app, key, listed)
+            summaries = [ledger.summary(name) for name in ledger.names()]
+        folders: list[SavedFolder] = []
+        for summary in summaries:
+            if summary is not None:
+                folders += summary.folders
+        return AppFolders(records=records, folders=tuple(folders), is_complete=None not in summaries)
+
+    def _index_path(self, app: str) -> Path:
+        return index_path(self.entry.cache, app, self.target.key.writer)
 
     def _change_disk(self, marker: str) -> None:
         """Make every app due, including those that are down."""
@@ -132,6 +158,11 @@ class Visit:
                 for path in others[:-DISK_COUNT_MAX]:
                     shutil.rmtree(path)
             return {path.name.partition(".")[0] for path in cache.glob(index_path(cache, "*", self.target.key.writer).name)}
+
+
+def _may_cache(found: AppFolders) -> bool:
+    """A record that could not be read is tried again the next time."""
+    return found.is_complete and len(found.records) + len(found.folders) <= CACHED_COUNT_MAX
 
 
 def _forget_if_emptied(repository: Repository) -> None:
