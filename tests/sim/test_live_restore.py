@@ -1,5 +1,7 @@
 """Apps that run before their data has arrived, with the real client on whole nodes in virtual time."""
 
+from collections import Counter
+
 import pytest
 import trio
 
@@ -8,6 +10,8 @@ from formation.core.event import SnapshotWished, VolumeGrown
 from formation.core.spec import GROWING_DISK_GIB
 from formation.core.units import GIB
 from formation.node.features.cluster import proposer
+from formation.vmm.copies import restorer
+from formation.vmm.disks.live_restore.blocks import Blocks
 from formation.vmm.disks.live_restore.service import LiveRestores
 from tests.sim.command_line import CommandLine
 from tests.sim.nodes.app_backups import restore, rows_of
@@ -104,6 +108,28 @@ def play(story, *, node_count=3, mutation=lambda _: None, **settings):
     fields = {"stateful": ("db",), "quiet": (), "episodes": (), "sync_slowdown": 5}
     result = run(Plan(seed=1, node_count=node_count, voter_count=node_count, services=services, **fields), prepare, play=whole)
     assert not result.check, result.describe()
+
+
+def test_an_early_start_counts_its_data_without_a_further_pass_over_the_index():
+    passes = []
+
+    def watch(patch):
+        async def masks(blocks, masks=Blocks.masks):
+            passes.append(blocks._name)
+            return await masks(blocks)
+
+        def count_data(store, keyring, root, name, count_data=restorer.count_data):
+            passes.append(name)
+            return count_data(store, keyring, root, name)
+
+        patch.setattr(Blocks, "masks", masks)
+        patch.setattr(restorer, "count_data", count_data)
+
+    async def story(scene):
+        await scene.recover(scene.third)
+        assert set(Counter(passes).values()) == {1}
+
+    play(story, mutation=watch)
 
 
 async def fail_over(scene):

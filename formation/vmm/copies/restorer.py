@@ -34,6 +34,7 @@ from formation.backup.ext4.service_root import reduce_root
 from formation.backup.incomplete_disk import trailer_of
 from formation.backup.keyring import Keyring
 from formation.backup.reader import PointManifest, count_data, read_manifest, restore_disk
+from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.backup.store import ObjectStore
 from formation.core.errors import ConflictError, DecodeError, FormationError, HostError, NotFoundError, UnavailableError
 from formation.core.event import CopyReported
@@ -59,6 +60,7 @@ from formation.vmm.copies.stores import Stores
 from formation.vmm.copies.transfer import Transfer
 from formation.vmm.dependencies import node_name
 from formation.vmm.disks.growth import charged_gib, is_charged_by_use, spare_disk_gib
+from formation.vmm.disks.live_restore.blocks import Blocks
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.vm_directory import remove_tree
 
@@ -78,6 +80,8 @@ WRITE_CONCURRENCY_MAX = 2
 _CAUSE_LENGTH_MAX = 120
 
 T = TypeVar("T")
+_Masks = Mapping[str, dict[int, int]]
+"""The result of `Blocks.masks` for each disk, by name."""
 Reserve = Callable[[Mapping[str, int], Mapping[str, int]], None]
 """Takes the disks' sizes in GiB and the bytes of data on the growing ones. Raises `ConflictError` if they do not fit."""
 
@@ -317,7 +321,11 @@ class Restorer:
             sizes = {
                 name: sizes[name] for name in ((only,) if only else self._wanted(record, source, attachment)) if name in sizes
             }
-            data = await trio.to_thread.run_sync(_count_data, store, keyring, point.root, list(sizes))
+            root_id = attachment.root_id(record) or ""
+            is_reduced = ROOT_DISK in sizes and bool(root_id or record.spec.runs_in)
+            may_start_early = job.may_start_early and not is_reduced
+            masks = await self._read_masks(source, point, keyring, list(sizes)) if may_start_early else {}
+            data = _data_in(masks) or await trio.to_thread.run_sync(_count_data, store, keyring, point.root, list(sizes))
             loads = {name: size_bytes for name, size_bytes in data.items() if is_charged_by_use(record.spec, name)}
             try:
                 reserve({name: -(-size_bytes // GIB) for name, size_bytes in sizes.items()}, loads)
@@ -325,12 +333,11 @@ class Restorer:
                 raise _NoRoomError(exc.message, hint=exc.hint) from exc
             check_space = partial(_check_space, self._context.folder, folder, loads, self._spare_bytes(record))
             write: Callable[[], None] = partial(_write_disks, store, keyring, point.root, sizes, folder, job)
-            root_id = attachment.root_id(record) or ""
-            if is_reduced := ROOT_DISK in sizes and bool(root_id or record.spec.runs_in):
+            if is_reduced:
                 write = partial(_write_reduced, write, folder / disk_file(ROOT_DISK), root_id, job)
-            if job.may_start_early and data and not is_reduced and await self._can_start_early(source, point, data):
+            if may_start_early and data and await self._can_start_early(source, point, data):
                 await trio.to_thread.run_sync(check_space)
-                await self._begin_live(source, point, keyring, folder, list(sizes))
+                await self._begin_live(source, point, keyring, folder, list(sizes), masks)
             else:
                 if point.root not in self._stores.holding(source.set_id).whole:
                     await self._fetch(source, point, job, index_only=False)
@@ -338,6 +345,17 @@ class Restorer:
                     await self._standby.take(source.set_id, point.root, folder)
                 await self._write_whole(source, point, job, check_space, write)
         await self._keep_secrets(record, attachment)
+
+    async def _read_masks(self, source: BackupSet, point: Point, keyring: Keyring, names: list[str]) -> _Masks:
+        """Read the index of a point that is large enough for an early start. One pass serves the reservation and the start."""
+        if not self._context.live.is_worthwhile(point.size_bytes):
+            return {}
+        read = partial(self._points.read, source.set_id, point.root)
+        try:
+            return {name: await Blocks(read, keyring, point.root, name).masks() for name in names}
+        except (NotFoundError, DecodeError, UnavailableError):
+            # The later steps meet the same damage, and repair or report it.
+            return {}
 
     async def _can_start_early(self, source: BackupSet, point: Point, data_bytes: Mapping[str, int]) -> bool:
         """Whether the wait would be long, and all blocks are likely to come. An earlier point is no option afterwards."""
@@ -347,7 +365,9 @@ class Restorer:
         others = (NodeId(one) for one in point.holders if one != self._context.node_id)
         return any(map(self._context.is_live, others)) or await self._stores.is_whole(source.set_id, point.root)
 
-    async def _begin_live(self, source: BackupSet, point: Point, keyring: Keyring, folder: Path, names: list[str]) -> None:
+    async def _begin_live(
+        self, source: BackupSet, point: Point, keyring: Keyring, folder: Path, names: list[str], masks: _Masks
+    ) -> None:
         origin, read = source_of(source.set_id, point.root), partial(self._points.read, source.set_id, point.root)
         await trio.to_thread.run_sync(_remove, folder)
         with disk_errors(folder):
@@ -355,7 +375,9 @@ class Restorer:
         for name in names:
             path = folder / disk_file(name)
             try:
-                await self._context.live.begin(path, origin, read, keyring=keyring, root=point.root, name=name)
+                await self._context.live.begin(
+                    path, origin, read, keyring=keyring, root=point.root, name=name, masks=masks.get(name)
+                )
             except DecodeError as exc:
                 raise _DamagedPointError(f"its disk {name} does not decrypt") from exc
 
@@ -486,6 +508,11 @@ def _parse(root: bytes, keyring: Keyring, *, needs_root_disk: bool) -> tuple[Poi
     if lacks_root_disk or max(sizes.values(), default=0) > DISK_GIB_MAX * GIB:
         raise _DamagedPointError("its list of disks is invalid")
     return manifest, attachment
+
+
+def _data_in(masks: _Masks) -> dict[str, int]:
+    """Return what `_count_data` would, without reading the index again."""
+    return {name: BLOCK_SIZE_BYTES * sum(map(int.bit_count, by_leaf.values())) for name, by_leaf in masks.items()}
 
 
 def _count_data(store: ObjectStore, keyring: Keyring, root: bytes, names: list[str]) -> dict[str, int]:
