@@ -24,7 +24,7 @@ EXPIRED = b64encode(b"me:expired").decode()
 
 
 class Server(ThreadingHTTPServer):
-    """Serves a layout's only image as `REPOSITORY:1`."""
+    """Serves the first entry of a layout as `REPOSITORY:1`, and every entry by its digest."""
 
     def __init__(self, layout: Layout, repository: str, fault: str) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
@@ -34,6 +34,17 @@ class Server(ThreadingHTTPServer):
         """One for each request."""
         self.manifest_gets: list[str] = []
 
+    @property
+    def tagged(self) -> str:
+        """The digest that the tag points to."""
+        return str(self.layout.entries[0]["digest"])
+
+    def move_tag(self, digest: str) -> None:
+        """Point the tag to another entry of the layout, as a publisher's push does."""
+        (entry,) = (each for each in self.layout.entries if each["digest"] == digest)
+        self.layout.entries.remove(entry)
+        self.layout.entries.insert(0, entry)
+
 
 class Handler(BaseHTTPRequestHandler):
     server: Server
@@ -41,7 +52,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         server, (repository, kind, name) = self.server, self.path.removeprefix("/v2/").rsplit("/", 2)
         server.logins.append(self.headers.get("Authorization", ""))
-        digest = server.layout.entries[0]["digest"] if name == "1" else name
+        digest = server.tagged if name == "1" else name
         status, data = (200, server.layout.path(digest).read_bytes()) if repository == server.repository else (404, b"")
         if server.logins[-1] == f"Basic {EXPIRED}" or (server.fault == "login" and not server.logins[-1]):
             status = 401

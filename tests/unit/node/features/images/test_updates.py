@@ -22,38 +22,82 @@ from tests.unit.pack.oci.test_mirrors import serve  # noqa: F401 - a fixture
 pytestmark = pytest.mark.slow
 
 
+def publish_update(server):
+    """Add another image to the registry, and move the tag to it."""
+    server.move_tag(server.layout.add_image(make_tar(member("b", "b"))))
+
+
+def import_query(server, *, pinned_to=""):
+    query = f"reference=oci:{server.host}/team/app:1&platform={NATIVE.platform}"
+    return f"{query}&digest={pinned_to}" if pinned_to else query
+
+
+async def pull(nodes, server, *, pinned_to=""):
+    """Import the tag, or one digest of it, and return the digest of the node's image."""
+    return (await here(nodes, "import", import_query(server, pinned_to=pinned_to)))["image"]["digest"]
+
+
+async def compare(nodes, server, image):
+    """Return how the tag in the registry relates to an image of the node."""
+    return (await here(nodes, "compare", f"{import_query(server)}&image={image}"))["result"]
+
+
+async def build_with_files(nodes, base):
+    """Add copied files to a base, as the owner's client does."""
+    formfile = layer_formfile("files", base=base, has_archives=True)
+    context = make_tar(member("Formfile", formfile), folder("archives"), member("archives/theme", "blue"))
+    return (await nodes.client().post("/v1/images/build", context)).lines()[-1]["image"]["digest"]
+
+
 @pytest.mark.deep("apps")
-async def test_a_pinned_pull_and_a_rebase_make_the_images_that_the_owner_would(tmp_path, serve):  # noqa: F811
+async def test_a_pinned_pull_gets_the_compared_image_wherever_the_tag_points(tmp_path, serve):  # noqa: F811
     server = serve()
-    tag = f"reference=oci:{server.host}/team/app:1&platform={NATIVE.platform}"
-
-    async def made(verb, query):
-        return (await here(nodes, verb, query))["image"]["digest"]
-
-    async def with_files(base):
-        formfile = layer_formfile("files", base=base, has_archives=True)
-        context = make_tar(member("Formfile", formfile), folder("archives"), member("archives/theme", "blue"))
-        return (await nodes.client().post("/v1/images/build", context)).lines()[-1]["image"]["digest"]
-
+    first_digest = server.tagged
     async with running(tmp_path) as nodes:
-        old = await made("import", tag)
-        server.layout.add_image(make_tar(member("b", "b")))
-        server.layout.entries.reverse()
-        found = (await here(nodes, "compare", f"{tag}&image={old}"))["result"]
+        old = await pull(nodes, server)
+        publish_update(server)
+        found = await compare(nodes, server, old)
         assert (found["has_moved"], found["is_known"]) == (True, True)
 
-        server.layout.entries.reverse()
-        server.fault, pinned = "limit", f"{tag}&digest={found['digest']}"
-        *_, pause, last = (await nodes.client().post("/v1/images/import", b"", pinned)).lines()
-        assert (pause, last["error"]["code"]) == ({"retry_after_s": 3600}, "unavailable")
-        server.fault = ""
-        new = await made("import", pinned)
-        server.layout.entries.reverse()
-        assert not (await here(nodes, "compare", f"{tag}&image={new}"))["result"]["has_moved"]
-        assert await made("import", tag) == new != old
+        # The publisher withdraws the update between the comparison and the pull.
+        server.move_tag(first_digest)
+        new = await pull(nodes, server, pinned_to=found["digest"])
+        assert new != old
 
-        assert await made("rebase", f"image={await with_files(old)}&base={new}") == await with_files(new)
-        assert (await here(nodes, "rebase", f"image={old}&base={new}"))["error"]["code"] == "usage"
+        server.move_tag(found["digest"])
+        assert not (await compare(nodes, server, new))["has_moved"]
+        assert await pull(nodes, server) == new
+
+
+@pytest.mark.deep("apps")
+async def test_a_rate_limited_pull_reports_the_registrys_pause_and_succeeds_later(tmp_path, serve):  # noqa: F811
+    server = serve()
+    async with running(tmp_path) as nodes:
+        old = await pull(nodes, server)
+        publish_update(server)
+        server.fault = "limit"
+        response = await nodes.client().post("/v1/images/import", b"", import_query(server, pinned_to=server.tagged))
+        *_, pause, last = response.lines()
+        assert pause == {"retry_after_s": 3600}
+        assert last["error"]["code"] == "unavailable"
+
+        server.fault = ""
+        assert await pull(nodes, server, pinned_to=server.tagged) != old
+
+
+@pytest.mark.deep("apps")
+async def test_a_rebase_makes_the_image_that_the_owner_would_build(tmp_path, serve):  # noqa: F811
+    server = serve()
+    async with running(tmp_path) as nodes:
+        old = await pull(nodes, server)
+        publish_update(server)
+        new = await pull(nodes, server)
+
+        rebased = await here(nodes, "rebase", f"image={await build_with_files(nodes, old)}&base={new}")
+        assert rebased["image"]["digest"] == await build_with_files(nodes, new)
+
+        without_files = await here(nodes, "rebase", f"image={old}&base={new}")
+        assert without_files["error"]["code"] == "usage"
 
 
 @pytest.mark.deep("apps")
@@ -78,8 +122,7 @@ async def test_after_an_upgrade_a_pull_changes_an_image_only_if_its_tag_has_move
         shutil.rmtree(next(tmp_path.rglob("oci/images")))
         assert await me.call(apps.pull, app) == old
 
-        server.layout.add_image(make_tar(member("b", "b")))
-        server.layout.entries.reverse()
+        publish_update(server)
         assert await me.call(apps.pull, app) != old
 
 
