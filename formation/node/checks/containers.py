@@ -79,7 +79,10 @@ def check_layout(local: LocalNode, event: AppReleased, owner: str) -> None:
                     f"beside {layout.app_vm.name}; nothing was changed",
                     hint=f"upgrade the client to {Capability.APP_VMS.since}, or first run: formation down -p {event.name}",
                 )
-    held = {name for each in release.services if each.spec.is_app_vm for name in each.spec.named_volumes}
+    held: set[str] = set()
+    for service in release.services:
+        if service.spec.is_app_vm:
+            held.update(service.spec.named_volumes)
     for service in release.services:
         if not service.spec.is_app_vm and (names := held.intersection(service.spec.named_volumes)):
             raise ConflictError(

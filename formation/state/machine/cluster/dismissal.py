@@ -54,5 +54,7 @@ def nodes_in_use(objects: ObjectTable, backups: Iterable[BackupSet], volumes: It
     """Return the nodes that have a VM, a point or a named volume."""
     vms = (objects.find(VM, vm_id) for vm_id in list(objects.cells[VM]))
     found = {vm.placed[0] for vm in vms if vm is not None and vm.placed is not None and not vm.is_deleted}
-    found.update(holder for each in backups for point in each.points for holder in point.holders)
+    for backup_set in backups:
+        for point in backup_set.points:
+            found.update(point.holders)
     return found | {volume.node_id for volume in volumes if not volume.is_removed}

@@ -76,7 +76,12 @@ class Features:
     def older_than(self, level: str) -> dict[bytes, str]:
         """Return the keys and names of the members that advertise an older release, whether or not they are online."""
         members = filter(self._writers.may_write, {*self._committee.committee.voters, *self._writers.admitted})
-        return {key: node.name for key in members if (node := self.advertised(key)) and node.release < release_of(level)}
+        older = {}
+        for key in members:
+            node = self.advertised(key)
+            if node and node.release < release_of(level):
+                older[key] = node.name
+        return older
 
     def void_raise(self, level: str, *, without: Collection[bytes] = ()) -> str:
         """Return why the level cannot rise to this release now, if the voters `without` are disregarded."""
