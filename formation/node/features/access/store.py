@@ -71,7 +71,10 @@ class AccessStore:
 
     def denied(self, owner: str, app: str) -> list[str]:
         """Return the permissions that someone has withdrawn from an app."""
-        return sorted({each for grant in self._grants((owner, app)) for each in grant.denied})
+        denied: set[str] = set()
+        for grant in self._grants((owner, app)):
+            denied.update(grant.denied)
+        return sorted(denied)
 
     async def change(
         self, owner: str, app: str, *, allow: Collection[str], deny: Collection[str], is_reset: bool, user: int | None
@@ -137,10 +140,18 @@ class AccessStore:
 
     def _refresh(self) -> None:
         owners, access = self._owners.accounts(), self._access
-        self._shared = {
-            (owner, app): read_shared(value) for owner in owners for app, value in self._owners.get(owner, KIND).items()
-        }
+        shared_grants = {}
+        for owner in owners:
+            for app, value in self._owners.get(owner, KIND).items():
+                shared_grants[owner, app] = read_shared(value)
+        self._shared = shared_grants
         grants = {key: self._grants(key) for key in sorted({*self._shared, *self._here})}
         access.owners = frozenset(owners)
-        access.confirmed_here = {key for key, both in grants.items() if self._local.node_id in (each.node_id for each in both)}
-        access.replace({key: allowed for key, (shared, here) in grants.items() if (allowed := shared.allowed | here.allowed)})
+        confirmed_here, allowed_by_app = set(), {}
+        for key, (shared, here) in grants.items():
+            if self._local.node_id in (shared.node_id, here.node_id):
+                confirmed_here.add(key)
+            if allowed := shared.allowed | here.allowed:
+                allowed_by_app[key] = allowed
+        access.confirmed_here = confirmed_here
+        access.replace(allowed_by_app)

@@ -310,7 +310,10 @@ async def _no_such_method(request: Request, _: Exception) -> Response:
     routes = [route for route in request.app.routes if route.matches(request.scope)[0] is Match.PARTIAL]
     # A concrete path takes precedence over a templated one (OpenAPI 3.1, "Paths Object").
     routes = [route for route in routes if not route.param_convertors] or routes
-    allowed = ", ".join(sorted({method for route in routes for method in route.methods}))
+    methods: set[str] = set()
+    for route in routes:
+        methods.update(route.methods)
+    allowed = ", ".join(sorted(methods))
     error = UsageError(f"no route for {request.method} {request.scope['path']}", hint=f"allowed methods: {allowed}")
     return JSONResponse(problem_json(error, status=405), status_code=405, media_type=MEDIA_TYPE, headers={"allow": allowed})
 

@@ -117,7 +117,9 @@ def check_flags(query: Sequence[tuple[str, str]]) -> None:
 
 def describe(routes: Sequence[ApiRoute]) -> dict[str, Any]:
     """Build the OpenAPI document for these routes."""
-    types = [kind for route in routes for kind in (route.body, *_alternatives(route.answer)) if _is_type(kind)]
+    types: list[Any] = []
+    for route in routes:
+        types += filter(_is_type, (route.body, *_alternatives(route.answer)))
     types += [kind for kind, _ in PARAMETERS.values()]
     _, components = _schemas([*types, *RECORDS, Problem])
     paths: dict[str, dict[str, Any]] = {}
@@ -160,18 +162,14 @@ def _operation(route: ApiRoute) -> dict[str, Any]:
     function: Callable[..., Any] = route.handle.func if isinstance(route.handle, partial) else route.handle
     summary, description, errors_by_status = _parse_docstring(inspect.getdoc(function) or "")
     names = [*route.query, *(("limit", "after") if route.listed_by else ())]
+    path_parameters = [{"$ref": f"#/components/parameters/path.{name}"} for name in re.findall(r"{(\w+)", route.path)]
+    query_parameters = [_query_parameter(route, name) for name in names]
+    errors = {str(status): {**_ERROR_RESPONSE, "description": text} for status, text in errors_by_status.items()}
     operation: dict[str, Any] = {
         "operationId": f"{route.method.lower()}_{re.sub(r'[^a-z0-9]+', '_', route.path.removeprefix('/v1')).strip('_')}",
         "summary": summary,
-        "parameters": [
-            *({"$ref": f"#/components/parameters/path.{name}"} for name in re.findall(r"{(\w+)", route.path)),
-            *(_query_parameter(route, name) for name in names),
-        ],
-        "responses": {
-            str(route.status): _success_response(route),
-            **{str(status): {**_ERROR_RESPONSE, "description": text} for status, text in errors_by_status.items()},
-            "default": _ERROR_RESPONSE,
-        },
+        "parameters": [*path_parameters, *query_parameters],
+        "responses": {str(route.status): _success_response(route), **errors, "default": _ERROR_RESPONSE},
     }
     if description:
         operation["description"] = description

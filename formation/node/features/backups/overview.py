@@ -51,12 +51,14 @@ class BackupOverview:
             found = {each.share: view.value(app.owner, prefix + each.share) for each in folders}
             return {share: each.value for share, each in found.items() if each is not None and each.value}
 
+        included = {share: value == INCLUDED for share, value in values(KEY_PREFIX).items()}
+        kinds = {}
+        for share, value in values(KIND_KEY_PREFIX).items():
+            if kind := FolderKind.parse(value):
+                kinds[share] = kind
+        paths = {each.share: known_path(self._host_folders, app.owner, each) for each in folders}
         given = Circumstances(
-            has_target=bool(targets),
-            has_other_node=len(view.nodes()) > 1,
-            included={share: value == INCLUDED for share, value in values(KEY_PREFIX).items()},
-            kinds={share: kind for share, value in values(KIND_KEY_PREFIX).items() if (kind := FolderKind.parse(value))},
-            paths={each.share: known_path(self._host_folders, app.owner, each) for each in folders},
+            has_target=bool(targets), has_other_node=len(view.nodes()) > 1, included=included, kinds=kinds, paths=paths
         )
         return data_places(app.name, release, given)
 

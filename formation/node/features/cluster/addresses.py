@@ -28,7 +28,9 @@ def dialable_addresses(local: LocalNode, node_id: str) -> tuple[str, ...]:
     else:
         certain = [p2p.reached_address(NodeId(node_id))]
         known = list(p2p.remembered_addresses(NodeId(node_id)))
-        known += [address for peer in p2p.peers() if peer.node_id == node_id for address in peer.addresses]
+        for peer in p2p.peers():
+            if peer.node_id == node_id:
+                known += peer.addresses
         public, listen = (record.public_address, record.addresses) if record else ("", ())
         targets = tuple(address for address in listen if not is_loopback_address(address))
     # Without a forwarded port the public address fails, which costs a joining machine nothing: it tries all at once.
@@ -60,7 +62,8 @@ def evidence_for(local: LocalNode, members: Iterable[Member]) -> dict[str, str]:
         evidence = dict.fromkeys(found.mapping.addresses, "refuted" if is_hidden else "mapped")
     for family in found.families:
         evidence |= {each.address: "refuted" for each in family.addresses if each.failed_count}
-    evidence |= {address: "relayed" for relay in found.relays for address in relay.addresses}
+    for relay in found.relays:
+        evidence |= dict.fromkeys(relay.addresses, "relayed")
     for member in members:
         # On its own LAN, this node may reach an address that is closed to the internet.
         if any(scope_of(host) == Scope.WORLD for host in local.p2p.hosts_of(member.node_id)):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import chain
 
 import msgspec
 
@@ -40,12 +41,10 @@ def find_node(local: LocalNode, wanted: str, *, also: Iterable[tuple[str, str]] 
     with contextlib.suppress(UsageError):
         return node_id_of(public_key_of_node(wanted))
     state, view = local.state.replica.state, local.state.view
-    members = [
-        *also,
-        *((node_id_of(seat.public_key), seat.name) for seat in state.committee.seats),
-        *((node.node_id, node.name) for node in view.nodes()),
-        *((node_id, each.name) for node_id, each in state.invitations.members.items() if view.node(node_id) is None),
-    ]
+    voters = [(node_id_of(seat.public_key), seat.name) for seat in state.committee.seats]
+    advertised = [(node.node_id, node.name) for node in view.nodes()]
+    invited = [(node_id, each.name) for node_id, each in state.invitations.members.items() if view.node(node_id) is None]
+    members = [*also, *voters, *advertised, *invited]
     for pairs in (members, [(node.node_id, node.name) for node in view.known_nodes()]):
         # A node may have several names, but must not count twice.
         names = dict(pairs) | {node_id: name for node_id, name in pairs if name == wanted}
@@ -81,11 +80,10 @@ class Motions:
     def open(self) -> list[Motion]:
         """Return the changes that some voter has approved or proposed, or that an invitation asks for."""
         local, state = self.local, self.local.state.replica.state
-        found = (
-            *(change.motion for change in pending(local)),
-            *(motion_between(self._seats, seats, height=state.height) for seats in state.committee.proposed().values()),
-            *(invited_motion(local, invitation) for invitation in open_invitations(state, now_ms(local))),
-        )
+        approved = [change.motion for change in pending(local)]
+        proposed = [motion_between(self._seats, seats, height=state.height) for seats in state.committee.proposed().values()]
+        invited = [invited_motion(local, invitation) for invitation in open_invitations(state, now_ms(local))]
+        found = (*approved, *proposed, *invited)
         by_id: dict[str, Motion] = {}
         for motion in found:
             by_id.setdefault(motion.change_id, motion)
@@ -146,7 +144,8 @@ class Motions:
 
     def _find(self, wanted: str, motions: Iterable[Motion]) -> bytes:
         """Resolve a name among the members and the nodes that open changes would add."""
-        named = [(node_id_of(seat.public_key), seat.name) for motion in motions for seat in motion.add]
+        added = chain.from_iterable(motion.add for motion in motions)
+        named = [(node_id_of(seat.public_key), seat.name) for seat in added]
         return public_key_of_node(find_node(self.local, wanted, also=named))
 
     def _key_to_remove(self, wanted: str) -> bytes | None:

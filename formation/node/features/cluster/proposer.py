@@ -7,7 +7,7 @@ rules.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import structlog
 import trio
@@ -165,7 +165,7 @@ class Proposer:
         # Certified advertisements count, because they become final with the write at the latest.
         members = [view.node(node_id) for node_id in view.member_ids() if view.may_write(node_id)]
         releases = [release_of(node.version) for node in members if node is not None]
-        level = next((each for each in reversed(RECORDED_LEVELS) if all(release_of(each) <= own for own in releases)), None)
+        level = _newest_level_of(releases)
         if level is None or features.has(level):
             self._raisable_since_s = None
             return
@@ -254,3 +254,11 @@ class Proposer:
             # The proposal of every voter beyond the quorum is void.
             if committee.decision is None and committee.committee.epoch == epoch:
                 raise
+
+
+def _newest_level_of(releases: Collection[tuple[int, ...]]) -> str | None:
+    """Return the newest feature level that all of these releases have."""
+    for level in reversed(RECORDED_LEVELS):
+        if all(release_of(level) <= release for release in releases):
+            return level
+    return None

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
+from itertools import chain
 
 from formation.core.errors import ConflictError, UnavailableError
 from formation.core.ids import NodeId
@@ -120,7 +121,7 @@ def _check_no_quorum(survey: Survey, offers: Mapping[NodeId, Answer]) -> None:
 
 def _source(survey: Survey, offers: Mapping[NodeId, Answer]) -> NodeId:
     """Return the most advanced node of the only successor that has no successor itself."""
-    replaced = {ancestor for answer in offers.values() for ancestor in answer.manifest.ancestors}
+    replaced = set(chain.from_iterable(answer.manifest.ancestors for answer in offers.values()))
     newest = {node_id: answer for node_id, answer in offers.items() if answer.manifest.network_id not in replaced}
     if len({answer.manifest.network_id for answer in newest.values()}) > 1:
         raise ConflictError(

@@ -14,7 +14,7 @@ from formation.state.replica.replica import Replica
 def summarise(old: Replica, new: Replica, *, own_id: str) -> SuccessorSummary:
     """Compare the successor's state with this node's: what is kept, which nodes are lost, and which VMs are affected."""
     members, vms = frozenset(new.view.member_ids()), without_containers(new.view.vms())
-    names = {node.node_id: node.name for view in (old.view, new.view) for node in view.nodes()}
+    names = {node.node_id: node.name for node in (*old.view.nodes(), *new.view.nodes())}
     for replica in (old, new):
         names |= {
             node_id: seat.name
@@ -38,6 +38,8 @@ def summarise(old: Replica, new: Replica, *, own_id: str) -> SuccessorSummary:
 
     own = [vm for vm in old.view.vms() if _holder(vm) == own_id]
     changes = ((vm, _change(vm, new)) for vm in own)
+    accounts = {vm.owner for vm in vms} | new.state.object_ids(RecordKind.ACCOUNT)
+    lost_vms = [shown(vm) for vm in vms if _holder(vm) and _holder(vm) not in members and _holder(vm) != own_id]
     return {
         "voters": nodes(new.view.voter_ids()),
         "members": nodes(members),
@@ -46,10 +48,10 @@ def summarise(old: Replica, new: Replica, *, own_id: str) -> SuccessorSummary:
         "kept": {
             "vms": len(vms),
             "images": len(new.view.images()),
-            "accounts": len({vm.owner for vm in vms} | new.state.object_ids(RecordKind.ACCOUNT)),
+            "accounts": len(accounts),
             "values": len(new.state.object_ids(RecordKind.VALUE)),
         },
-        "lost_vms": [shown(vm) for vm in vms if _holder(vm) and _holder(vm) not in members and _holder(vm) != own_id],
+        "lost_vms": lost_vms,
         "changed_vms": [shown(vm) | {"change": change} for vm, change in changes if change],
     }
 

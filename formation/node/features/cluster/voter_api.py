@@ -123,14 +123,16 @@ class VoterApi:
 
     def _row(self, motion: Motion, by: Collection[str], obstacle: Obstacle | None, expires_ms: int | None) -> VoterProposal:
         names = {node_id_of(seat.public_key): seat.name for seat in self._seats}
+        agreed = sorted(name for node_id, name in names.items() if node_id in by)
+        missing = [name for node_id, name in names.items() if node_id not in by]
         return {
             **self._described(motion),
             "command": self._command(motion),
             "seats": [_named(seat) for seat in seats_after(self._seats, motion)],
-            "by": sorted(name for node_id, name in names.items() if node_id in by),
+            "by": agreed,
             "agreed_count": len(by),
             "needed_count": self._local.state.status().quorum_size,
-            "missing": [name for node_id, name in names.items() if node_id not in by],
+            "missing": missing,
             "expires_ms": expires_ms,
             "waiting": None if obstacle is None else {"text": obstacle.text, "hint": obstacle.hint},
         }

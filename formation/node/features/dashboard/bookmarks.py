@@ -24,5 +24,5 @@ def split_secret(secret: str) -> tuple[tuple[bytes, bytes], str]:
 def joined_secret(scope: Scope, bookmark: str) -> str:
     """Return the secret that a request's cookie and the half from a bookmark make."""
     headers = (value.decode("ascii", "replace") for name, value in scope["headers"] if name == b"cookie")
-    cookies = (each.strip() for header in headers for each in header.split(";"))
+    cookies = (cookie.strip() for cookie in ";".join(headers).split(";"))
     return next((each.removeprefix(_COOKIE) for each in cookies if each.startswith(_COOKIE)), "") + bookmark

@@ -66,7 +66,7 @@ class UseHistory:
             if step not in sums:
                 for old in [old for old in sums if not 0 < step - old < STEP_COUNT_MAX]:
                     del sums[old]
-            rows = [(u.cpu_percent, u.memory_bytes, sum(disk.used_bytes for disk in u.disks)) for u in groups[key] if u]
+            rows = [_row_of(use) for use in groups[key] if use]
             if rows and len(rows) == len(groups[key]):
                 sample = self._latest[key] = (1, *map(sum, zip(*rows, strict=True)))
                 sums[step] = tuple(map(sum, zip(sample, sums.get(step, (0, 0, 0, 0)), strict=True)))
@@ -77,5 +77,15 @@ class UseHistory:
         count = max(STEP_COUNT_MIN, min(STEP_COUNT_MAX, last - (self._first_step or last) + 1))
         steps = [sums.get(step) for step in range(last - count + 1, last)]
         steps.append(self._latest.get(key) if abs(now_s - self._sampled_s) <= STEP_S else None)
-        cpu, memory, disk = ([each[at] // each[0] if each else None for each in steps] for at in (1, 2, 3))
+        cpu, memory, disk = _means(steps, column=1), _means(steps, column=2), _means(steps, column=3)
         return {"step_s": STEP_S, "cpu_percent": cpu, "memory_bytes": memory, "disk_bytes": disk}
+
+
+def _row_of(use: VmUse) -> tuple[int, int, int]:
+    """Return the use of CPU, memory and disks."""
+    return use.cpu_percent, use.memory_bytes, sum(disk.used_bytes for disk in use.disks)
+
+
+def _means(steps: Iterable[tuple[int, ...] | None], *, column: int) -> list[int | None]:
+    """Divide one of each step's sums by its number of samples, which is in column 0."""
+    return [sums[column] // sums[0] if sums else None for sums in steps]

@@ -66,7 +66,9 @@ class LinksApi:
         _check_local(request)
         asked, sessions = parse_body(request.body, Revocation), self._sessions.all()
         wanted, is_all = set(asked.get("sessions", ())), asked.get("is_all", False)
-        if unknown := wanted - {name for each in sessions for name in (each.id, each.grant.name) if name}:
+        ids = {session.id for session in sessions if session.id}
+        names = {session.grant.name for session in sessions if session.grant.name}
+        if unknown := wanted - ids - names:
             raise NotFoundError(f"no dashboard session is named {min(unknown)[:64]!r}", hint="formation dashboard sessions")
         revoked = [each for each in sessions if is_all or wanted & {each.id, each.grant.name}]
         await self._sessions.revoke(revoked, with_tickets=is_all)

@@ -98,7 +98,8 @@ class OverviewApi:
             app for app in local.state.view.apps() if owner in ("", app.owner) and not (is_clone(app) and original_of(app.name))
         ]
         # Finding an account's targets reads all of its values, of which each app adds some.
-        targets = {account: self._backups.locations(account) for account in {app.owner for app in records}}
+        accounts = {app.owner for app in records}
+        targets = {account: self._backups.locations(account) for account in accounts}
         apps = [
             self._app(urls, app, targets[app.owner], members.get(app_key(app.owner, app.name), []), now_ms) for app in records
         ]

@@ -189,7 +189,8 @@ class Dashboard:
                 hint = f"formation dashboard --console {console['vm']}"
                 raise DeniedError("this session has no valid permit for the VM's console", hint=hint)
             return permit
-        match = next((found for route in ROUTES if (found := route.fullmatch(path))), None)
+        matches = (route.fullmatch(path) for route in ROUTES)
+        match = next(filter(None, matches), None)
         if match is None or method != "GET":
             raise DeniedError(
                 "the dashboard has no access to this route", hint="use the command line instead: formation --help"

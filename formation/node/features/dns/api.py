@@ -58,17 +58,23 @@ class DnsApi:
                 f"cannot list {len(listed)} DNS names: the limit is {NAME_COUNT_MAX} per response",
                 hint="query a single name: formation dns query NAME",
             )
-        return [
-            {
-                "name": f"{each.name}.{self._dns.zone.suffix}",
-                "kind": each.kind,
-                "owner": each.owner,
-                "short_names": self._dns.zone.scopes.short_names_of_entry(each),
-                "addresses": [str(address) for address in each.behind.addresses] if isinstance(each.behind, Alias) else [],
-                "machines": [] if isinstance(each.behind, Alias) else [self._machine(machine) for machine in each.behind],
-            }
-            for each in listed
-        ]
+        rows: list[DnsName] = []
+        for entry in listed:
+            if isinstance(entry.behind, Alias):
+                addresses, machines = [str(address) for address in entry.behind.addresses], []
+            else:
+                addresses, machines = [], [self._machine(machine) for machine in entry.behind]
+            rows.append(
+                {
+                    "name": f"{entry.name}.{self._dns.zone.suffix}",
+                    "kind": entry.kind,
+                    "owner": entry.owner,
+                    "short_names": self._dns.zone.scopes.short_names_of_entry(entry),
+                    "addresses": addresses,
+                    "machines": machines,
+                }
+            )
+        return rows
 
     async def get_query(self, request: RouteRequest) -> DnsAnswer:
         """Resolve a name as for a client on this host.

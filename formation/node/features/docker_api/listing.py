@@ -76,13 +76,18 @@ def list_containers(services: Sequence[Service]) -> dict[str, Container]:
         if service.labels is not None:
             groups[service.record.spec.app].append(service)
     ids = {service.record.spec.name: docker_id(service.record.vm_id) for service in services if service.labels is not None}
-    found = [container for group in groups.values() for container in _containers_of(group, ids)]
+    found: list[Container] = []
+    for group in groups.values():
+        found += _containers_of(group, ids)
     return {each.id: each for each in sorted(found, key=lambda each: (-each.record.created_ms, each.id))}
 
 
 def network_names(containers: Iterable[Container]) -> list[str]:
     """Return the networks that any container is in."""
-    return sorted({name for container in containers for name in container.networks})
+    names: set[str] = set()
+    for container in containers:
+        names.update(container.networks)
+    return sorted(names)
 
 
 def _containers_of(group: Sequence[Service], ids: Mapping[str, str]) -> Iterator[Container]:

@@ -74,9 +74,12 @@ class Query:
         filters = self.filters()
         if unknown := filters.keys() - known.keys():
             raise UsageError(f"invalid filter {min(unknown)[:40]!r}", hint=f"Formation has {', '.join(known)}")
-        return lambda item: all(
-            (all if name == "label" else any)(known[name](item, value) for value in values) for name, values in filters.items()
-        )
+
+        def passes(item: Item, name: str) -> bool:
+            results = (known[name](item, value) for value in filters[name])
+            return all(results) if name == "label" else any(results)
+
+        return lambda item: all(passes(item, name) for name in filters)
 
 
 def _has_label(labels: Mapping[str, str], text: str) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import chain
 
 from formation.core.app import AppRecord, Outcome
 from formation.core.ids import Digest, NodeId
@@ -23,7 +24,7 @@ def image_needs(view: View, node_id: NodeId, digests: Collection[Digest]) -> Map
     """Return the reasons to keep each local image. A name protects each account's newest build for each architecture."""
     records = {image.digest: image for image in view.images()}
     builds = read_builds(view.values_below(BUILDS_KEY_PREFIX))
-    recorded = {digest for each in builds for digest in each.digests}
+    recorded = set(chain.from_iterable(each.digests for each in builds))
     # Builds that no account has recorded count as those of one more account.
     by_age = sorted(records.values(), key=lambda image: (image.built_ms, image.digest))
     unrecorded = {(image.name, architecture_of(image)): image.digest for image in by_age if image.digest not in recorded}
@@ -39,7 +40,7 @@ def image_needs(view: View, node_id: NodeId, digests: Collection[Digest]) -> Map
         names[tag.digest].append(f"its tag {tag.name}")
     users: defaultdict[str, list[VmRecord]] = defaultdict(list)
     for vm in view.vms():
-        for digest in {digest for each in (vm.spec, vm.spec.previous) if each for digest in images_of(each).values()}:
+        for digest in _images_used_by(vm):
             users[digest].append(vm)
     pinned = _backup_needs(view.backup_sets(), records, node_id)
     for digest, need in _release_needs(view.apps(), records, node_id):
@@ -59,13 +60,10 @@ def _release_needs(
     """A rollback needs the images of a release, also after a node is lost. An app that is down keeps only one copy."""
     for app in apps:
         count_min = 1 if app.releases[-1].outcome is Outcome.REMOVED else COPY_COUNT_MIN
-        newest = {
-            digest: release.number
-            for release in app.releases
-            for service in release.services
-            for digest in service.digests
-            if digest in records
-        }
+        newest: dict[str, int] = {}
+        for release in app.releases:
+            for service in release.services:
+                newest |= {digest: release.number for digest in service.digests if digest in records}
         for digest, number in newest.items():
             protection = Protection.KEPT if len({*records[digest].holders, node_id}) <= count_min else Protection.NAMED
             yield digest, ImageNeed(protection, f"release {number} of app {app.name}")
@@ -75,14 +73,13 @@ def _backup_needs(sets: Sequence[BackupSet], records: Mapping[str, ImageRecord],
     """A point cannot boot without its image. Its holders keep the image, and so does every node until one of them has it."""
     needs: dict[str, list[ImageNeed]] = {}
     for backups in sets:
-        digests = {
-            digest
-            for point in backups.points
-            for digest in backups.images_of(point)
-            if node_id in (*point.holders, *backups.holders)
-            or digest not in records
-            or set(point.holders).isdisjoint(records[digest].holders)
-        }
+        digests = set()
+        for point in backups.points:
+            is_holder = node_id in (*point.holders, *backups.holders)
+            for digest in backups.images_of(point):
+                is_with_a_holder = digest in records and not set(point.holders).isdisjoint(records[digest].holders)
+                if is_holder or not is_with_a_holder:
+                    digests.add(digest)
         for digest in sorted(digests):
             needs.setdefault(digest, []).append(ImageNeed(Protection.KEPT, f"the backups of {backups.name}"))
     return needs
@@ -111,3 +108,11 @@ def _needs_of(
     else:
         needs += [ImageNeed(Protection.NAMED, name) for name in names]
     return tuple(needs)
+
+
+def _images_used_by(vm: VmRecord) -> set[str]:
+    """Return a VM's images, and those that it would go back to."""
+    digests = set(images_of(vm.spec).values())
+    if vm.spec.previous:
+        digests.update(images_of(vm.spec.previous).values())
+    return digests

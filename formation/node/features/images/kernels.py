@@ -43,7 +43,8 @@ def _days(then_s: float, now_s: float) -> int:
 
 def architectures_in_use(local: LocalNode, guest_kernels: GuestKernels) -> list[Architecture]:
     """Return the architecture that this node offers, and any other that its VMs have."""
-    used = {kernel.architecture for vm in local.placed_vms() if (kernel := guest_kernels.last(vm.vm_id))}
+    kernels = (guest_kernels.last(vm.vm_id) for vm in local.placed_vms())
+    used = {kernel.architecture for kernel in kernels if kernel}
     return [each for each in ARCHITECTURES if each is local.settings.architecture or each.name in used]
 
 

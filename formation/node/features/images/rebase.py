@@ -24,7 +24,8 @@ async def rebase(
     """Repeat the client's build in an empty `context`. The old layer is not reused, because it may have parts of its base."""
     image = await pack.resolve_image(old.digest, holders=tuple(map(NodeId, old.holders)), progress=lambda _: None)
     config = image.manifest.config
-    layers = [path for index, path in enumerate(image.layer_paths) if any(step.layer == index for step in config.history)]
+    built_indexes = {step.layer for step in config.history}
+    layers = [path for index, path in enumerate(image.layer_paths) if index in built_indexes]
     variables = [variable.key for variable in config.env if variable.key in MODULE_VARIABLES]
     if len(config.history) > 1 or not (layers or variables):
         raise UsageError(f"image {old.digest[:19]} does not add copied files to a base", hint="build it again from its files")

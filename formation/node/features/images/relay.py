@@ -18,6 +18,7 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
+from itertools import chain
 from typing import Annotated, Any
 
 import msgspec
@@ -90,7 +91,8 @@ class ImageRelay:
         """Set the routes that serve forwarded operations. Until then, these fail with a "still starting" error."""
         work = [route for route in routes if route.method == "POST"]
         self._handlers = {route.path.rpartition("/")[2]: route.handle for route in work}
-        self.query = tuple(sorted({name for route in work for name in route.query}))
+        names = set(chain.from_iterable(route.query for route in work))
+        self.query = tuple(sorted(names))
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""

@@ -68,6 +68,9 @@ class MeshApi:
         lack = mesh.lack or (paths.lack if paths is not None else None)
         peers = await mesh.peers() if mesh.end is not None else []
         is_joined = mesh.end is not None
+        endpoints = paths.candidate_endpoints() if paths is not None and is_joined else ()
+        pairs = paths.relay.pairs if paths else ()
+        relayed_pairs = [sorted(map(self._local.node_name, pair.nodes)) for pair in pairs if pair.sources]
         return {
             "node_id": self._local.node_id,
             "name": self._local.settings.name,
@@ -75,11 +78,9 @@ class MeshApi:
             "address": mesh.node_address(self._local.node_id) if is_joined else "",
             "port": mesh.end.port if mesh.end is not None else 0,
             "nat": self._nat(),
-            "places": [str(place) for place in paths.candidate_endpoints()] if paths is not None and is_joined else [],
+            "places": [str(endpoint) for endpoint in endpoints],
             "is_relay": paths is not None and paths.relay.is_serving,
-            "relayed_pairs": [
-                sorted(map(self._local.node_name, pair.nodes)) for pair in (paths.relay.pairs if paths else ()) if pair.sources
-            ],
+            "relayed_pairs": relayed_pairs,
             "lack": lack.message if lack is not None else "",
             "hint": lack.hint if lack is not None else "",
             "peers": [self._peer(node, peer) for node, peer in peers],

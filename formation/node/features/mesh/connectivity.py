@@ -110,8 +110,11 @@ class ConnectivityApi:
         """Return the first of the target's names that leads the source to it."""
         scope, machine = self._zone.scopes.of(source), self._zone.names.machine(target.vm_id)
         names = self._zone.guest_names(target.vm_id)
-        usable = (name for name in names if isinstance(found := scope.look_up(name), tuple) and machine in found)
-        return next(usable, names[-1] if names else "")
+        for name in names:
+            found = scope.look_up(name)
+            if isinstance(found, tuple) and machine in found:
+                return name
+        return names[-1] if names else ""
 
     def _on_mesh(self, end: End, *, peer: End) -> Iterator[tuple[str, Finding]]:
         if isinstance(end, NodeRecord):

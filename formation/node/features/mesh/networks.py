@@ -3,9 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
 from typing import NamedTuple
 
-from formation.api.network import LIST_NETWORKS, NetworkDevice, NetworkRef, NetworkRule, ShownNetwork
+from formation.api.network import (
+    LIST_NETWORKS,
+    NetworkAliases,
+    NetworkAssociation,
+    NetworkDevice,
+    NetworkRef,
+    NetworkRule,
+    NetworkVm,
+    ShownNetwork,
+)
 from formation.core.errors import UsageError
 from formation.core.ids import NodeId
 from formation.core.model.vm_networks import Device, Network, Rule
@@ -96,10 +106,11 @@ def show_networks(
 ) -> list[ShownNetwork]:
     """Return the API representation of an account's networks. `vms` are its VMs, and `handle_of` may return ""."""
     devices = networks.devices_of(account)
-    return [
-        _show(networks, network, vms, [show_device(each) for each in devices if each.network == network], handle_of)
-        for network in networks.of(account)
-    ]
+    shown = []
+    for network in networks.of(account):
+        its_devices = [show_device(device) for device in devices if device.network == network]
+        shown.append(_show(networks, network, vms, its_devices, handle_of))
+    return shown
 
 
 def _show(
@@ -127,20 +138,24 @@ def _show(
     members = [vm for vm in vms if network.name in vm.networks]
     names = {vm.vm_id: vm.name for vm in members}
     said, asked, joined = set(networks.offers_made(network)), set(networks.offers_received(network)), networks.joined(network)
+    rules = chain.from_iterable(networks.rules(network.account, target) for target in (network.name, *names))
+    shown_vms: list[NetworkVm] = [
+        {"vm_id": vm.vm_id, "name": vm.name, "mesh_address": vm.mesh_address, "mesh_ipv4": vm.mesh_ipv4} for vm in members
+    ]
+    associations: list[NetworkAssociation] = [
+        {**shown(other), "is_joined": other in joined, "is_wanted": other in said, "is_asked": other in asked}
+        for other in sorted(said | asked)
+    ]
+    aliases: list[NetworkAliases] = [
+        {"target": each.target, "target_name": names.get(each.target, each.target), "names": list(each.names)}
+        for each in networks.aliases(network)
+    ]
     return {
         "name": network.name,
         "docker_names": list(networks.docker_names(network)),
-        "vms": [
-            {"vm_id": vm.vm_id, "name": vm.name, "mesh_address": vm.mesh_address, "mesh_ipv4": vm.mesh_ipv4} for vm in members
-        ],
-        "associations": [
-            {**shown(other), "is_joined": other in joined, "is_wanted": other in said, "is_asked": other in asked}
-            for other in sorted(said | asked)
-        ],
-        "aliases": [
-            {"target": each.target, "target_name": names.get(each.target, each.target), "names": list(each.names)}
-            for each in networks.aliases(network)
-        ],
-        "rules": [shown_rule(rule) for target in (network.name, *names) for rule in networks.rules(network.account, target)],
+        "vms": shown_vms,
+        "associations": associations,
+        "aliases": aliases,
+        "rules": [shown_rule(rule) for rule in rules],
         "devices": devices,
     }

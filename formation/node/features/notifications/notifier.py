@@ -146,12 +146,12 @@ class Notifier:
 
     def reported_elsewhere(self) -> list[Problem]:
         """Return the problems that only another node of an owner can see."""
-        return [
-            Problem(kind=key.partition("/")[0], text=one.text, hint=one.hint, account=account)
-            for account in self._owners.accounts()
-            for key, one in self._read(account, _NOTICES, Notice).items()
-            if not (one.is_shared or one.has_ended or one.node_id == self._node_id)
-        ]
+        problems = []
+        for account in self._owners.accounts():
+            for key, notice in self._read(account, _NOTICES, Notice).items():
+                if not (notice.is_shared or notice.has_ended or notice.node_id == self._node_id):
+                    problems.append(Problem(kind=key.partition("/")[0], text=notice.text, hint=notice.hint, account=account))
+        return problems
 
     async def run(self) -> None:
         """Run until cancelled. A slow service delays neither the samples nor the heartbeats."""
@@ -211,11 +211,11 @@ class Notifier:
         if is_sent or delivery.attempt_count >= ATTEMPT_COUNT_MAX:
             delivery.attempt_count = 0
             current, known = self._read(account, _NOTICES, Notice), self.destinations(account)
-            done = {
-                key: replace(one, delivered=tuple(each for each in known if each in (name, *one.delivered)))
-                for key, one in unsent.items()
-                if current.get(key) == one
-            }
+            done = {}
+            for key, notice in unsent.items():
+                if current.get(key) == notice:
+                    delivered = tuple(each for each in known if each in (name, *notice.delivered))
+                    done[key] = replace(notice, delivered=delivered)
             await self._note(account, done)
         delivery.due_s = trio.current_time() + min(PAUSE_S_MIN * 2**delivery.attempt_count, PAUSE_S_MAX)
 

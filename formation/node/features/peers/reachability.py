@@ -6,10 +6,18 @@ from collections.abc import Iterable
 
 import msgspec
 
-from formation.api.mesh import CHECK_REACHABILITY, GET_REACHABILITY, NodeReachability, PeerReason
+from formation.api.mesh import (
+    CHECK_REACHABILITY,
+    GET_REACHABILITY,
+    FamilyReachability,
+    NodeReachability,
+    PeerReason,
+    RelayReservation,
+)
 from formation.core.ids import NodeId
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.local import LocalNode
+from formation.p2p.nat.reachability import FamilyReach, HeldRelay
 from formation.p2p.service import Reach, Reachability
 
 FORWARD_HINT = "forward TCP port {port} to this host in the router, or open it in the firewall"
@@ -41,36 +49,8 @@ def reachability_json(local: LocalNode, found: Reachability) -> NodeReachability
         "is_reached": found.verdict is Reach.PUBLIC or bool(found.relays),
         "listen": list(local.settings.listen),
         "port_mapping": msgspec.to_builtins(found.mapping),
-        "families": [
-            {
-                "family": f"IPv{family.family}",
-                "verdict": family.reach.value,
-                "nat": family.nat.value,
-                "is_punchable": family.is_punchable,
-                "asked_count": family.asked_count,
-                "seen_as": list(family.seen_as),
-                "addresses": [
-                    {
-                        "address": each.address,
-                        "is_reachable": each.is_reachable,
-                        "ok_count": each.ok_count,
-                        "failed_count": each.failed_count,
-                        "why": each.why,
-                    }
-                    for each in family.addresses
-                ],
-            }
-            for family in found.families
-        ],
-        "relays": [
-            {
-                "node_id": relay.node_id,
-                "name": local.node_name(relay.node_id),
-                "addresses": list(relay.addresses),
-                "expires_in_s": round(relay.expires_in_s),
-            }
-            for relay in found.relays
-        ],
+        "families": [_family_json(family) for family in found.families],
+        "relays": [_relay_json(local, relay) for relay in found.relays],
         "relay_refusals": _with_reasons(local, found.refusals),
         "relayed_peers": _with_reasons(local, found.relayed),
         "silent_peers": _with_reasons(local, found.silent),
@@ -78,6 +58,36 @@ def reachability_json(local: LocalNode, found: Reachability) -> NodeReachability
         "answers_in_kademlia": local.p2p.is_kad_server,
         "checked_ago_s": None if found.checked_ago_s is None else round(found.checked_ago_s, 1),
         "advice": advice(found, local.settings.listen),
+    }
+
+
+def _family_json(family: FamilyReach) -> FamilyReachability:
+    return {
+        "family": f"IPv{family.family}",
+        "verdict": family.reach.value,
+        "nat": family.nat.value,
+        "is_punchable": family.is_punchable,
+        "asked_count": family.asked_count,
+        "seen_as": list(family.seen_as),
+        "addresses": [
+            {
+                "address": each.address,
+                "is_reachable": each.is_reachable,
+                "ok_count": each.ok_count,
+                "failed_count": each.failed_count,
+                "why": each.why,
+            }
+            for each in family.addresses
+        ],
+    }
+
+
+def _relay_json(local: LocalNode, relay: HeldRelay) -> RelayReservation:
+    return {
+        "node_id": relay.node_id,
+        "name": local.node_name(relay.node_id),
+        "addresses": list(relay.addresses),
+        "expires_in_s": round(relay.expires_in_s),
     }
 
 

@@ -55,7 +55,9 @@ class Diagnostics:
 
     async def probe(self) -> dict[str, Finding]:
         """Run all probes concurrently, and return their findings in the order of the features."""
-        probes = [(feature, probe) for feature in self.features for probe in feature.probes]
+        probes = []
+        for feature in self.features:
+            probes += [(feature, probe) for probe in feature.probes]
         results = [_failure(feature) for feature, _ in probes]
 
         async def run(index: int) -> None:
@@ -66,7 +68,10 @@ class Diagnostics:
         async with trio.open_nursery() as nursery:
             for index in range(len(probes)):
                 nursery.start_soon(run, index)
-        return self._reworded({name: finding for result in results for name, finding in result.items()})
+        findings: dict[str, Finding] = {}
+        for result in results:
+            findings.update(result)
+        return self._reworded(findings)
 
     def check(self) -> dict[str, Finding]:
         """Run all checks."""

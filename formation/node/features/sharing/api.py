@@ -87,7 +87,8 @@ class SharingApi:
         body = parse_body(request.body, AccessChange, hint='for example: {"account": "others", "access": "allow", "vcpus": 2}')
         if body.account not in (OTHERS, OTHERS_TOTAL):
             public_key_of_account(body.account)
-        changes = {name: value for name in Limits.__struct_fields__ if (value := getattr(body, name)) is not UNSET}
+        limits = {name: getattr(body, name) for name in Limits.__struct_fields__}
+        changes = {name: value for name, value in limits.items() if value is not UNSET}
         if changes and body.access != "allow":
             raise UsageError(f"limits cannot be combined with access {body.access}", hint="omit the limits")
         await self._vmm.update_policy(lambda policy: with_access(policy, body.account, body.access, changes))

@@ -18,6 +18,7 @@ from formation.api.apps import (
 )
 from formation.core.errors import DeniedError, HostError
 from formation.core.ids import public_key_of_account
+from formation.core.spec import VmRecord
 from formation.node.advertise import Advertiser
 from formation.node.http.route import ApiRoute, RouteRequest, json_route, parse_body
 from formation.node.queries.local import LocalNode
@@ -135,7 +136,7 @@ class FolderApi:
 
     def _shown(self, offer: Offer, missing: str) -> ShownFolder:
         here = self._local.placed_vms()
-        users = (vm for vm in here if vm.owner == offer.account and any(each.name == offer.name for each in vm.spec.shares))
+        users = (vm for vm in here if _uses(vm, offer))
         return ShownFolder(
             path=offer.path,
             account=offer.account,
@@ -152,3 +153,7 @@ def _operator(request: RouteRequest) -> int:
     if request.uid is None:
         raise DeniedError("only the node's operator may change its folders", hint="run the command on the node's own machine")
     return request.uid
+
+
+def _uses(vm: VmRecord, offer: Offer) -> bool:
+    return vm.owner == offer.account and any(share.name == offer.name for share in vm.spec.shares)

@@ -21,25 +21,31 @@ def usage_on(local: LocalNode, reservations: Reservations, node_id: str) -> list
         accounts.append(OTHERS_TOTAL)
         counts += Counter({OTHERS_TOTAL: sum(count for key, count in counts.items() if key not in policy.accounts)})
         used[OTHERS_TOTAL] = total_of_others(policy, used)
-    return [
-        AccountUsage(
-            account=account,
-            handle=local.handle_of(account),
-            node_id=node_id,
-            node=local.node_name(node_id),
-            vms=counts[account],
-            vcpus=(usage := used.get(account, NO_USAGE)).vcpus,
-            memory_mib=usage.memory_mib,
-            disk_mib=usage.disk_mib,
-            is_listed=account in policy.accounts,
-            limits=msgspec.to_builtins(policy.limits_of(account)),
-            over=list(exceeded(policy.limits_of(account), usage)),
+    rows = []
+    for account in accounts:
+        usage, limits = used.get(account, NO_USAGE), policy.limits_of(account)
+        rows.append(
+            AccountUsage(
+                account=account,
+                handle=local.handle_of(account),
+                node_id=node_id,
+                node=local.node_name(node_id),
+                vms=counts[account],
+                vcpus=usage.vcpus,
+                memory_mib=usage.memory_mib,
+                disk_mib=usage.disk_mib,
+                is_listed=account in policy.accounts,
+                limits=msgspec.to_builtins(limits),
+                over=list(exceeded(limits, usage)),
+            )
         )
-        for account in accounts
-    ]
+    return rows
 
 
 def cluster_usage(local: LocalNode, reservations: Reservations) -> list[AccountUsage]:
     """Return the rows of all nodes, sorted by node name."""
     nodes = sorted(local.state.view.nodes(), key=lambda node: (node.name, node.node_id))
-    return [row for node in nodes for row in usage_on(local, reservations, node.node_id)]
+    rows: list[AccountUsage] = []
+    for node in nodes:
+        rows += usage_on(local, reservations, node.node_id)
+    return rows

@@ -7,7 +7,7 @@ because the data may be out of date. An account registers a cell with an ordinar
 from __future__ import annotations
 
 import base64
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from formation.api.cells import (
@@ -225,7 +225,7 @@ class CellApi:
         )
         return {
             "epoch": found.item.committee.epoch,
-            "groups": [[base64.b64encode(link).decode() for link in group] for group in _groups(found.links)],
+            "groups": [_as_base64(group) for group in _groups(found.links)],
             "proof": self._proof(found),
         }
 
@@ -385,3 +385,7 @@ def _servers(body: Mapping[str, Any], key: str = "servers") -> tuple[Seat, ...]:
     if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
         raise UsageError(f"{key} must be a list of strings", hint=API_HINT)
     return tuple(map(parse_seat, value))
+
+
+def _as_base64(links: Iterable[bytes]) -> list[str]:
+    return [base64.b64encode(link).decode() for link in links]

@@ -95,7 +95,9 @@ def _problems(local: LocalNode, conditions: Conditions) -> Iterator[Problem]:
 def _nodes(local: LocalNode, owners: OwnerSettings) -> Iterator[Problem]:
     view, voters = local.state.view, {voter.node_id: voter for voter in local.state.status().voters}
     # Two followers need not be connected, unless they have the same owner.
-    watched = {*voters, *(node_id for account in owners.accounts() for node_id in owners.nodes(account))}
+    watched = set(voters)
+    for account in owners.accounts():
+        watched.update(owners.nodes(account))
     if local.node_id in voters:
         watched |= {NodeId(node.node_id) for node in view.nodes() if view.may_write(node.node_id)}
     for node_id in sorted(watched):

@@ -120,15 +120,16 @@ def _advice(local: LocalNode, vmm: VmmService, advertiser: Advertiser) -> Iterat
 def _checks(local: LocalNode, vm_views: VmViews) -> Findings:
     view, vms = local.state.view, without_containers(local.household_vms())
     findings = {"VM data": _empty_starts(vms), "failover": _failover(vms)}
-    without_standby = {vm.vm_id: problem for vm in vms if (problem := vm_views.missing_standby(vm))}
+    without_standby = {}
+    for vm in vms:
+        if problem := vm_views.missing_standby(vm):
+            without_standby[vm.vm_id] = problem
     if without_standby:
         findings["standby"] = grouped(list(without_standby.values()), more="formation app show")
-    recovery = recovery_finding(
-        [(vm, vm_views.copies(vm).state) for vm in vms if vm.spec.app is not None],
-        without_standby=without_standby.keys(),
-        host_count=len([node for node in view.nodes() if node.hypervisor and view.may_write(node.node_id)]),
-        pinned={vm.vm_id for vm in vms if view.pin(vm.vm_id) is not Pin.NONE},
-    )
+    copy_states = [(vm, vm_views.copies(vm).state) for vm in vms if vm.spec.app is not None]
+    hosts = [node for node in view.nodes() if node.hypervisor and view.may_write(node.node_id)]
+    pinned = {vm.vm_id for vm in vms if view.pin(vm.vm_id) is not Pin.NONE}
+    recovery = recovery_finding(copy_states, without_standby=without_standby.keys(), host_count=len(hosts), pinned=pinned)
     if recovery is not None:
         findings["recovery"] = recovery
     return findings

@@ -132,12 +132,10 @@ class DiskApi:
             for node in local.state.view.nodes():
                 if node.node_id != local.node_id and local.state.view.may_write(node.node_id):
                     nursery.start_soon(query, NodeId(node.node_id))
-        rows: list[RetainedDisks] = [
-            msgspec.to_builtins(one) | {"node_id": node_id, "node": local.node_name(node_id)}
-            for node_id, sets in sorted(found.items())
-            for one in sets or ()
-            if account is None or (one.owner == account and self._is_orphan(one))
-        ]
+        rows: list[RetainedDisks] = []
+        for node_id, sets in sorted(found.items()):
+            visible = [one for one in sets or () if account is None or (one.owner == account and self._is_orphan(one))]
+            rows += [msgspec.to_builtins(one) | {"node_id": node_id, "node": local.node_name(node_id)} for one in visible]
         return {"disks": rows, "unreachable": sorted(local.node_name(key) for key, sets in found.items() if sets is None)}
 
     def _is_orphan(self, disks: DiskSet) -> bool:

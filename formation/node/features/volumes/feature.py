@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
+from itertools import chain
 
 from formation.core.units import format_size
 from formation.node.feature import Feature, Findings
@@ -92,7 +93,8 @@ def _detached_volumes(local: LocalNode) -> dict[str, Finding]:
 def _full_disks(local: LocalNode, vm_views: VmViews, uses: Uses) -> dict[str, Finding]:
     """Assess the space on VMs' disks. There is no finding until one has been measured."""
     vms = local.household_vms()
-    if problems := [problem for vm in vms for problem in vm_views.full_disks(vm)]:
+    problems = list(chain.from_iterable(map(vm_views.full_disks, vms)))
+    if problems:
         return {"VM disks": grouped(problems, more="formation ps")}
     count = sum(len(use.disks) for use in map(uses.of, vms) if use is not None)
     return {"VM disks": ok(f"{count} measured, and all have space")} if count else {}

@@ -86,6 +86,8 @@ class Outbox:
     def take(self) -> dict[bytes, bytes]:
         """Remove and return the objects."""
         with self._lock:
-            taken = {object_id: data for of_thread in self._by_thread.values() for object_id, data in of_thread.items()}
+            taken: dict[bytes, bytes] = {}
+            for of_thread in self._by_thread.values():
+                taken.update(of_thread)
             self._by_thread.clear()
         return taken

@@ -147,7 +147,11 @@ class Export:
             raise NotFoundError("the target has lost a part of the base's index")
         await trio.to_thread.run_sync(index.add, pages)
         headers = map(decode_header, pages.values())
-        return [child for header in headers if header.position.level > LEAF_LEVEL for child in header.children.values()]
+        child_pages: list[bytes] = []
+        for header in headers:
+            if header.position.level > LEAF_LEVEL:
+                child_pages += header.children.values()
+        return child_pages
 
     async def _local_pages(self, ids: Sequence[bytes]) -> dict[bytes, bytes]:
         """Return the pages that a whole base shares with the VM's own points, so that they need not cross the network."""
@@ -184,4 +188,7 @@ class _MeteredDisk:
 
 
 def _listed_bytes(capture: Capture) -> int:
-    return sum(BLOCK_SIZE_BYTES for disk in capture.disks for _ in disk.blocks())
+    block_count = 0
+    for disk in capture.disks:
+        block_count += sum(1 for _ in disk.blocks())
+    return block_count * BLOCK_SIZE_BYTES

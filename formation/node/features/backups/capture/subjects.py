@@ -11,6 +11,7 @@ import trio
 
 from formation.backup.attachment import Attachment, encode_attachment
 from formation.backup.keyring import Keyring
+from formation.core.app import AppRelease
 from formation.core.codec import encode
 from formation.core.errors import ConflictError
 from formation.core.model.volume import VolumeRecord
@@ -105,7 +106,13 @@ def detached_volume(local: LocalNode, copies: Copies, disk_sets: DiskSets, volum
 
 def last_user(local: LocalNode, volume: VolumeRecord) -> VmSpec | None:
     """Return the spec of the last service that mounted a volume, if a release still has it."""
-    releases = [release for app in local.state.view.apps() if app.owner == volume.owner for release in app.releases]
+    releases: list[AppRelease] = []
+    for app in local.state.view.apps():
+        if app.owner == volume.owner:
+            releases += app.releases
     releases.sort(key=lambda release: release.created_ms, reverse=True)
-    specs = (service.spec for release in releases for service in release.services)
-    return next((spec for spec in specs if volume.name in spec.named_volumes), None)
+    for release in releases:
+        for service in release.services:
+            if volume.name in service.spec.named_volumes:
+                return service.spec
+    return None

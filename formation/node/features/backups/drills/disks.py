@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import aclosing
+from itertools import chain
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -120,7 +121,12 @@ class DrillDisks:
     async def _serve(self, caller: NodeId, stream: ByteStream) -> None:
         async def read(ids: Collection[bytes]) -> dict[bytes, bytes]:
             await _send(stream, encode(_Message(_Read(tuple(ids)))))
-            return {key: data for key in ids if object_id(data := await _receive(stream, OBJECT_SIZE_MAX_BYTES)) == key}
+            intact = {}
+            for key in ids:
+                data = await _receive(stream, OBJECT_SIZE_MAX_BYTES)
+                if object_id(data) == key:
+                    intact[key] = data
+            return intact
 
         try:
             with trio.fail_after(REQUEST_TIMEOUT_S):
@@ -169,7 +175,8 @@ class DrillDisks:
         app, source = view.app(wanted.owner, wanted.app), view.backup_set(wanted.set_id) or view.vm(wanted.set_id)
         if app is None or source is None or source.owner != wanted.owner:
             return False
-        return any(wanted.volume in service.spec.named_volumes for release in app.releases for service in release.services)
+        services = chain.from_iterable(release.services for release in app.releases)
+        return any(wanted.volume in service.spec.named_volumes for service in services)
 
 
 async def _send(stream: ByteStream, payload: bytes) -> None:

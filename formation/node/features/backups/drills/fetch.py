@@ -6,6 +6,7 @@ import secrets
 from collections.abc import Collection
 from contextlib import closing
 from dataclasses import dataclass
+from itertools import chain
 
 import msgspec
 import structlog
@@ -131,7 +132,7 @@ class _Fetch:
                 self.status["done_bytes"] = self.status.get("done_bytes", 0) + sum(map(len, found.values()))
                 return found
 
-            mounted = {each for spec in specs for each in spec.named_volumes}
+            mounted = set(chain.from_iterable(spec.named_volumes for spec in specs))
             opened = OpenTransfer(transfer, connection, packs)
             volumes = [await self._stage(volume, read, opened) for volume in backup.volumes if volume.name in mounted]
             await self._verify_images(target, backup, read)
@@ -205,7 +206,8 @@ class _Fetch:
         """The clone uses the cluster's images, but a new machine would need these."""
 
         def verify(reader: TreeReader) -> None:
-            for root in sorted({root for files in backup.images.values() for root in files.values()}):
+            roots = set(chain.from_iterable(files.values() for files in backup.images.values()))
+            for root in sorted(roots):
                 verify_point(reader, target.key.keyring, root)
 
         try:

@@ -10,6 +10,7 @@ import posixpath
 import stat
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from pathlib import Path
 
 from formation.backup.folders.snapshot import Entry, as_listed
@@ -70,7 +71,8 @@ class _Space:
 
     @classmethod
     def total(cls, parts: Sequence[_Space]) -> _Space:
-        return cls(sum(part.small_bytes for part in parts), tuple({each for part in parts for each in part.large}))
+        large = set(chain.from_iterable(part.large for part in parts))
+        return cls(sum(part.small_bytes for part in parts), tuple(large))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -205,18 +207,29 @@ class Comparison:
         return replace(parts, wanted=paths, changed_count=max(present_count, parts.changed_count)).fetching_all(paths)
 
     def _count_files(self, paths: Iterable[str]) -> int:
-        entries = (entry for path in paths for entry in entries_below(self._folder / path))
+        entries = chain.from_iterable(entries_below(self._folder / path) for path in paths)
         return sum(1 for entry in entries if entry.type not in ("dir", "other") and _is_data(entry.path))
 
 
 def _total(parts: Sequence[Changes]) -> Changes:
+    wanted: list[str] = []
+    fetched: list[str] = []
+    withheld: list[str] = []
+    missing_count = changed_count = same_count = 0
+    for part in parts:
+        wanted += part.wanted
+        fetched += part.fetched
+        withheld += part.withheld
+        missing_count += part.missing_count
+        changed_count += part.changed_count
+        same_count += part.same_count
     return Changes(
-        wanted=tuple(path for part in parts for path in part.wanted),
-        fetched=tuple(path for part in parts for path in part.fetched),
-        withheld=tuple(path for part in parts for path in part.withheld),
-        missing_count=sum(part.missing_count for part in parts),
-        changed_count=sum(part.changed_count for part in parts),
-        same_count=sum(part.same_count for part in parts),
+        wanted=tuple(wanted),
+        fetched=tuple(fetched),
+        withheld=tuple(withheld),
+        missing_count=missing_count,
+        changed_count=changed_count,
+        same_count=same_count,
         saved_space=_Space.total([part.saved_space for part in parts]),
         fetched_space=_Space.total([part.fetched_space for part in parts]),
     )

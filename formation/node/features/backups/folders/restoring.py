@@ -152,7 +152,9 @@ class FolderRestore:
         _check_nothing_withheld(changes)
         if is_empty(self._folder) and (root := entry_at(source, "")) is not None:
             _set_owner_and_mode(self._folder, root)
-        paths = [each for path in sorted(changes.wanted) for each in self._parts(source, path)]
+        paths: list[str] = []
+        for path in sorted(changes.wanted):
+            paths += self._parts(source, path)
         # All of a database's old files go before the first restored one arrives.
         for path in paths:
             if overwrites and os.path.lexists(self._folder / path):

@@ -100,13 +100,15 @@ class Extracts:
     async def put_into(self, rows: list[ShownBackups]) -> None:
         """Give the points of services the roots of their extracts, the newest first."""
         view = self._local.state.view
-        points = [
-            (row["set_id"], shown, point)
-            for row in rows
-            if "app_vm_id" in row and (backups := view.backup_set(row["app_vm_id"]))
-            for shown in row["points"]
-            if (point := backups.point(shown["number"]))
-        ]
+        points = []
+        for row in rows:
+            backups = view.backup_set(row["app_vm_id"]) if "app_vm_id" in row else None
+            if backups is None:
+                continue
+            for shown in row["points"]:
+                point = backups.point(shown["number"])
+                if point is not None:
+                    points.append((row["set_id"], shown, point))
         with trio.move_on_after(LIST_S_MAX):
             for vm_id, _, point in sorted(points, key=lambda each: -each[2].recorded_ms):
                 if (vm_id, point.root) not in self._known:

@@ -17,7 +17,7 @@ def services_in(view: View, backups: BackupSet) -> list[ServiceBackups]:
     ids = {each.name: each.vm_id for each in backups.containers}
     ids |= {each.spec.name: each.vm_id for each in containers_of(backups.set_id, view.vms())}
     services = filter(None, map(view.service_backups, set(ids.values())))
-    return [each for each in services if any(each.in_point(point.number) for point in reversed(backups.points))]
+    return [service for service in services if _is_in_any_point(service, backups)]
 
 
 def shown_service(view: View, service: ServiceBackups, whole: ShownBackups) -> ShownBackups:
@@ -42,8 +42,13 @@ def shown_service(view: View, service: ServiceBackups, whole: ShownBackups) -> S
     if backups.head is not None and backups.head.set_id == backups.set_id and service.in_point(backups.head.number):
         shown["head"] = (service.vm_id, backups.head.number)
     if backups.former_volumes:
-        own = {volume.volume_id for name in volumes if (volume := view.volume(backups.owner, name))}
+        records = (view.volume(backups.owner, name) for name in volumes)
+        own = {volume.volume_id for volume in records if volume is not None}
         shown["former_volumes"] = {key: number for key, number in backups.former_volumes.items() if key in own}
     if not backups.deleted_ms and view.vm(service.vm_id) is None:
         shown |= {"state": "deleted", "deleted_ms": max((point["recorded_ms"] for point in points), default=1)}
     return shown
+
+
+def _is_in_any_point(service: ServiceBackups, backups: BackupSet) -> bool:
+    return any(service.in_point(point.number) for point in reversed(backups.points))

@@ -91,18 +91,21 @@ class TargetApi:
     def _with_details(self, row: ShownTarget, target: StoredTarget) -> ShownTarget:
         now_ms, apps = self._local.now_ms(), [app.name for app in self._targets.apps_of(target.account)]
         results = msgspec.to_builtins({app: target.apps.get(app, AppResult()) for app in apps})
+        damaged_ms = {app: list(health.damaged_ms) for app, health in target.health.items() if health.damaged_ms}
+        verified_ms = min((health.verified_ms for health in target.health.values() if health.size_bytes), default=0)
+        is_away = bool(apps) and all(target.is_away(app, now_ms) for app in apps)
         return {
             **row,
             **self._targets.status(target.account, target.name),
             "location": target.access.location,
             "schedule": msgspec.to_builtins(target.schedule),
             "apps": msgspec.convert(results, dict[str, LastAppBackup]),
-            "damaged_ms": {app: list(health.damaged_ms) for app, health in target.health.items() if health.damaged_ms},
-            "verified_ms": min((health.verified_ms for health in target.health.values() if health.size_bytes), default=0),
+            "damaged_ms": damaged_ms,
+            "verified_ms": verified_ms,
             "verify_limit_bytes": target.limit_bytes,
             "folders_size_bytes": target.folders_size_bytes,
             "away_s": target.away_s or 0,
-            "is_away": bool(apps) and all(target.is_away(app, now_ms) for app in apps),
+            "is_away": is_away,
             "notes": target_notes(target, now_ms),
         }
 

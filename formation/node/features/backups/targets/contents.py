@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 
 from formation.backup.target.record import AppBackup, ImageFiles
 from formation.backup.target.repository import Repository
@@ -67,7 +68,8 @@ class Contents:
         }
         images = await self._send_images(connection, repository, release)
         self.report("reading its volumes for")
-        sent = await volumes.send(app, {name for service in release.services for name in service.spec.named_volumes})
+        mounted = set(chain.from_iterable(service.spec.named_volumes for service in release.services))
+        sent = await volumes.send(app, mounted)
         if self._release_in_use()[0].number != release.number:
             # The earlier release may be unable to read what the new one has written.
             raise CaptureInterruptedError(f"{app.name} was updated during the backup")
@@ -101,7 +103,8 @@ class Contents:
     async def _send_images(self, connection: Connection, repository: Repository, release: AppRelease) -> dict[str, ImageFiles]:
         self.report("sending its images to")
         images = {}
-        for digest in sorted({digest for each in release.services for digest in each.digests}):
+        digests = set(chain.from_iterable(service.digests for service in release.services))
+        for digest in sorted(digests):
             if (files := await connection.run(repository.find_image, digest)) is None:
                 bundle = await bundle_image(self.local, self.copies, self.pack, digest, hint="start a node that has the image")
                 contents = {file.name: file.path or file.data for file in bundle.files}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Literal
 
 import msgspec
@@ -81,7 +82,8 @@ class Sources:
             if object_id(data) == wanted:
                 found[wanted] = data
 
-        holders = dict.fromkeys(holder for point in reversed(backups.points if backups else ()) for holder in point.holders)
+        newest_first = reversed(backups.points if backups else ())
+        holders = dict.fromkeys(chain.from_iterable(point.holders for point in newest_first))
         for node_id in copies.transfer.live_first([each for each in holders if each != self._local.node_id]):
             if rest := [key for key in ids if key not in found]:
                 try:

@@ -215,5 +215,8 @@ class Upload:
     def _findings(self) -> list[str]:
         """Return the problems of this app's backups, and what has lately happened to those of others."""
         target, now_ms = self.visit.target, self.visit.local.now_ms()
-        problems = ((app, each) for app in sorted(target.health) for each in stored_problems(target, app, now_ms))
-        return [f"{each.text} ({each.hint})" for app, each in problems if app == self.app.name or each.is_event]
+        findings = []
+        for app in sorted(target.health):
+            problems = stored_problems(target, app, now_ms)
+            findings += [f"{each.text} ({each.hint})" for each in problems if app == self.app.name or each.is_event]
+        return findings

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from typing import Literal
 
 from msgspec.structs import replace
@@ -99,7 +100,8 @@ class Volumes:
           CaptureInterruptedError: another operation on the app took precedence.
         """
         local = self.local
-        volumes = [each for name in sorted({*mounted, *app.volumes}) if (each := local.state.view.volume(app.owner, name))]
+        records = (local.state.view.volume(app.owner, name) for name in sorted({*mounted, *app.volumes}))
+        volumes = [volume for volume in records if volume is not None]
         saved: list[SavedVolume] = []
         by_subject: dict[str, list[VolumeRecord]] = {}
         for volume in volumes:
@@ -124,12 +126,13 @@ class Volumes:
         self._check_in_place(volumes)
         # Another node's clock may be wrong.
         taken_ms = min(max([started_ms, *(volume.taken_ms for volume in saved)]), local.now_ms())
+        mirrored = chain.from_iterable(result.mirrored or () for result in results.values())
         return SentVolumes(
             volumes=tuple(sorted(saved, key=lambda volume: volume.name)),
             taken_ms=taken_ms,
             pause_ms=max((result.pause_ms for result in results.values()), default=0),
             warnings=tuple(dict.fromkeys([*warnings, *warnings_of(local, results)])),
-            mirrored=tuple(each for result in results.values() for each in result.mirrored or ()),
+            mirrored=tuple(mirrored),
         )
 
     async def _precopy(self, by_subject: Mapping[str, Sequence[VolumeRecord]]) -> None:

@@ -91,7 +91,10 @@ class Repairs:
             if len(ids) == 1:
                 return []
         # The cluster may have some of them, and another target the rest.
-        return [data for key in ids for data in await self._from_cluster(set_id, [key])]
+        found: list[bytes] = []
+        for key in ids:
+            found += await self._from_cluster(set_id, [key])
+        return found
 
     async def _from_target(self, node_id: NodeId, template: ObjectRequest, ids: Sequence[bytes]) -> Sequence[bytes]:
         local, request = self._local, msgspec.structs.replace(template, ids=tuple(ids))
