@@ -1,10 +1,13 @@
 """What a node keeps must not grow with its age, and its queries must grow only in proportion to its apps."""
 
 import gc
+import sqlite3
+from contextlib import closing
 
 import pytest
 import trio
 
+from formation.backup.target.history import NEWEST_COUNT
 from formation.backup.target.ledger import Ledger
 from formation.state.change_feed import Feed
 from formation.state.replica.positions import Positions
@@ -20,6 +23,14 @@ WINDOWS = {
     "log.validate.INTENT_CACHE_COUNT_MAX": 32,
     "replica.applier.REF_COUNT_MAX": 128,
 }
+
+
+def skip_nights(monkeypatch):
+    """The skipped part of a day must count as ordinary time: connections stay, and points expire."""
+    monkeypatch.setattr("formation.p2p.router.links.SILENCE_MAX_S", 2 * DAY_S)
+    monkeypatch.setattr("formation.p2p.router.ping.SILENCE_MAX_S", 2 * DAY_S)
+    for module in ("apply", "time_steps"):
+        monkeypatch.setattr(f"formation.state.machine.{module}.GAP_MS_MAX", 2 * DAY_S * 1000)
 
 
 def test_each_further_app_adds_the_same_cost_to_a_query():
@@ -57,6 +68,31 @@ def test_a_backup_reads_no_summaries_of_other_apps(monkeypatch):
 
     monkeypatch.setattr(Ledger, "summary", summary)
     play_story(story, node_count=1)
+
+
+@pytest.mark.deep("backups")
+def test_the_backup_index_stops_growing_once_the_retention_is_full(monkeypatch):
+    """The default retention gains a monthly backup for half a year, which is longer than the test of all sizes lasts."""
+    sizes = []
+
+    async def story(world, user):
+        await move_in(world, user, 2, hourly=2, daily=4, monthly=0)
+        for day in range(1, 26):
+            await live_a_day(world, user, day)
+            if day in (15, 20, 25):
+                (index,) = world[0].settings.data_dir.glob("backup-targets/*/app0.*.db")
+                sizes.append(row_counts(index))
+
+    skip_nights(monkeypatch)
+    play_story(story, node_count=1)
+    assert sizes[0]["records"] == NEWEST_COUNT
+    assert sizes == [sizes[0]] * 3
+
+
+def row_counts(path):
+    with closing(sqlite3.connect(path)) as database:
+        tables = database.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
+        return {table: database.execute(f"SELECT count(*) FROM {table}").fetchone()[0] for (table,) in tables}
 
 
 def test_consensus_forgets_closed_lanes_and_final_views():
@@ -113,11 +149,7 @@ def test_nothing_grows_with_age_on_a_voter_or_a_follower(app_count, day_count, m
 
     for name, limit in WINDOWS.items():
         monkeypatch.setattr(f"formation.state.{name}", limit)
-    # The skipped part of a day must count as ordinary time: connections stay, and points expire.
-    monkeypatch.setattr("formation.p2p.router.links.SILENCE_MAX_S", 2 * DAY_S)
-    monkeypatch.setattr("formation.p2p.router.ping.SILENCE_MAX_S", 2 * DAY_S)
-    for module in ("apply", "time_steps"):
-        monkeypatch.setattr(f"formation.state.machine.{module}.GAP_MS_MAX", 2 * DAY_S * 1000)
+    skip_nights(monkeypatch)
     monkeypatch.setitem(Feed.__init__.__kwdefaults__, "count_max", 256)
     monkeypatch.setitem(Positions.__init__.__kwdefaults__, "block_count_max", 256)
     play_story(story, node_count=2)

@@ -44,14 +44,14 @@ async def deploy(world, user, name, version=0):
     await user._terminal.run(lambda cloud: cloud.apps.apply(cloud.apps.plan(directory, environ={}), yes=True), 0)
 
 
-async def move_in(world, user, app_count):
+async def move_in(world, user, app_count, **schedule):
     await world.found()
     for node in world.running.values():
         await claim(node)
     await world[0].notifier.add(USER.account_id, Destination(url="ntfy://inbox.invalid/topic"))
     for number in range(app_count):
         await deploy(world, user, f"app{number}")
-    await user._terminal.run(lambda cloud: cloud.backups.targets.add("usb", str(world.folder / "usb")), 0)
+    await user._terminal.run(lambda cloud: cloud.backups.targets.add("usb", str(world.folder / "usb"), **schedule), 0)
 
 
 async def live_a_day(world, user, day):
