@@ -3,6 +3,7 @@
 import trio
 
 from formation.core.units import GIB, MIB
+from formation.vmm.service.reports import exchanges_reports
 
 # A fast disk's rate.
 STEP_S, STEP_BYTES = 0.5, GIB
@@ -16,11 +17,14 @@ def _free_bytes(world, process, name):
     return space.inside.free_bytes - process.model.reserved_bytes.get(name, 0)
 
 
-def _is_warned(world, process):
-    """Below the feature level, a node that advertises an old version gets no measurements from the others."""
-    liar, _ = world.plan.liar or (None, "")
-    index = min(set(world.running) - {liar} | {process.index})
-    return bool(world[index].vm_views.show(world.records[process.vm_id])["warnings"])
+def _warned_nodes(world, process):
+    """Return whether each node warns. Below the feature level, a node that advertises an old version gets no measurements."""
+    view, record = world[process.index].state.view, world.records[process.vm_id]
+    warned = {}
+    for index, node in world.running.items():
+        if index == process.index or exchanges_reports(view, view.node(world.node_ids[index])):
+            warned[index] = bool(node.vm_views.show(record)["warnings"])
+    return warned
 
 
 async def maybe_run_away(world):
@@ -44,10 +48,12 @@ async def maybe_run_away(world):
     for other in world.worlds[process.index].processes.values():
         if other is not process and _free_bytes(world, other, "root") < 256 * MIB:
             fail("grows", f"{process} has left {other} no space")
-    if not _is_warned(world, process):
-        fail("grows", f"nothing warns that {process} is full")
+    if silent := [index for index, is_warned in _warned_nodes(world, process).items() if not is_warned]:
+        fail("grows", f"the nodes {silent} do not warn that {process} is full")
     del used[key]
     await trio.sleep(SETTLE_S)
     held_gib, free_gib = world.records[process.vm_id].status.has.disk_gib, _free_bytes(world, process, key[1]) // GIB
-    if not process.has_ended and (_is_warned(world, process) or held_gib > 2 or free_gib < WRITTEN_GIB_MIN * 3 // 4):
+    if process.has_ended:
+        return
+    if any(_warned_nodes(world, process).values()) or held_gib > 2 or free_gib < WRITTEN_GIB_MIN * 3 // 4:
         fail("grows", f"{process} is empty again, but holds {held_gib} GiB and has {free_gib} GiB free, or is warned")
