@@ -126,6 +126,34 @@ def test_a_release_updates_reverts_and_rolls_back(client, change):
             process.kill()
 
 
+def test_a_release_rolls_back_to_the_app_vm_after_the_services_were_separated(client):
+    command, env = client
+
+    async def story(world, user, do):
+        world.quiet |= {"db", "web"}
+        directory = world.folder / APP
+        write_file(directory, APART)
+        await do(lambda cloud: cloud.apps.up(directory))
+        world.processes("db")[0].write(1)
+        world.worlds[0].volume_of[1] = f"{APP}-data"
+        grouped = await do(mounts_of)
+        await do(lambda cloud: cloud.apps.regroup(APP, separate=True, yes=True))
+        assert await do(mounts_of) == {}
+
+        await do(lambda _: serve(process, user._terminal))
+        send(process, f"apps.rollback({APP!r}, yes=True)")
+        result = await do(lambda _: serve(process, user._terminal))
+        assert "release=3" in result, result
+        assert await do(mounts_of) == grouped
+        assert 1 in test_app_backups.rows_of(world)
+
+    with subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        try:
+            test_app_backups.play(story, is_deployed=False)
+        finally:
+            process.kill()
+
+
 def write_newly_effective(directory, **variables):
     """Write a service for each kind of key. One more starts after them, and has the variables."""
     last = {"depends_on": list(NEWLY_EFFECTIVE), "labels": {"a": "b"}}
