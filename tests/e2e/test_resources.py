@@ -2,6 +2,7 @@
 
 import json
 import re
+import time
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,8 @@ from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
 PATIENCE_S = 120
+NOTICE_DELAY_S_MAX = 10
+ONLY_LOGGED = "a kill by the guest's kernel is in the service's log, but not in its status"
 # When told, its main process takes that many MiB, and then blocks on a full pipe.
 SCRIPT = """
 od -An -tx1 -N16 /dev/urandom >/dev/shm/first; httpd -h /tmp; cd /dev/shm; rm -f take full; mkfifo take full; read -r size <take
@@ -44,6 +47,10 @@ class App:
 
     def kill_count(self, service):
         return int(self.run(service, "grep oom_kill /proc/vmstat").split()[1])
+
+    def node_kill_count(self):
+        (node,) = self.formation.network.nodes
+        return (node.folder / "node.log").read_text(errors="replace").count("vm.killed_for_memory")
 
     def run_away(self, size_mib, *, vm):
         """Let the hog allocate until it is killed, and check that nothing else in its VM is."""
@@ -113,6 +120,21 @@ def test_an_unused_page_cache_returns_to_the_host(app):
     assert app.run("other", "wc -c </file").strip() == str(150 << 20)
 
 
+class MissingNoticeError(Exception):
+    """The status does not tell of a kill."""
+
+
+@pytest.mark.deep("guests")
+@pytest.mark.xfail(strict=True, raises=MissingNoticeError, reason=ONLY_LOGGED)
+def test_the_status_tells_of_a_kill_at_the_guests_own_ceiling(app):
+    """The node has memory left, so only the guest's kernel can end the hog."""
+    app.run_away(670, vm="hog")
+    assert app.node_kill_count() == 0
+    time.sleep(NOTICE_DELAY_S_MAX)
+    if "killed" not in app.shown("hog")["reason"]:
+        raise MissingNoticeError
+
+
 @pytest.mark.parametrize(("other_mib", "hog_mib"), [(480, 580), pytest.param(540, 640, marks=pytest.mark.deep("guests"))])
 @pytest.mark.usefixtures("_scratch_is_emptied")
 def test_the_service_that_is_furthest_above_its_reservation_is_killed(app, other_mib, hog_mib):
@@ -120,12 +142,14 @@ def test_the_service_that_is_furthest_above_its_reservation_is_killed(app, other
     app.run("other", f"dd if=/dev/zero of=/scratch/kept bs=1M count={other_mib}")
     pids = [app.pid(name) for name in ("hog", "other", "tenth")]
     app.run("tenth", "dd if=/dev/zero of=/scratch/kept bs=1M count=150")
+    node_kills_before = app.node_kill_count()
     app.run_away(hog_mib, vm="hog")
     assert [app.pid(name) for name in ("hog", "other", "tenth")] == pids
     assert not app.shown("other")["reason"], app.formation.logs()
-    if hog_mib < 640:
-        wait_for(lambda: "its largest process was killed" in app.shown("hog")["reason"], what="the status tells of it")
-        wait_for(lambda: "shop-hog was killed" in app.formation("status").stderr, what="the problem is listed")
+    if hog_mib == 640 and app.node_kill_count() == node_kills_before:
+        pytest.xfail(ONLY_LOGGED)
+    wait_for(lambda: "its largest process was killed" in app.shown("hog")["reason"], what="the status tells of it")
+    wait_for(lambda: "shop-hog was killed" in app.formation("status").stderr, what="the problem is listed")
 
 
 @pytest.mark.deep("guests")
