@@ -104,8 +104,8 @@ async def test_labels_go_only_to_the_owners_reader_and_outlast_their_node(tmp_pa
         private = await proxy.add("private", only_on=(shop[1].local.node_id,))
         await proxy.add("older", secrets="")
         assert await proxy.logins() == {"/shop-proxy-1": None, "/blog-web-1": "blog"}
-        (apps,) = (each for each in shop[0].features if each.name == "apps")
-        assert sum(each.kind == "docker_api" for source in apps.problems for each in source()) == 2
+        (feature,) = (each for each in shop[0].features if each.name == "Docker API")
+        assert sum(each.kind == "docker_api" for source in feature.problems for each in source()) == 2
 
         async def ask(caller, record, reader_id=proxy.vm_id):
             request = encode(labels_request(reader_id, record))
