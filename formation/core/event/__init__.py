@@ -34,7 +34,7 @@ import msgspec
 from formation.core.codec import decode, encode
 from formation.core.errors import DecodeError
 from formation.core.event.apps import APP_EVENT_TYPES
-from formation.core.event.base import Effect, Event, OpClass, RecordKind, Topic, VmChange, Writer  # noqa: F401 - public names
+from formation.core.event.base import Effect, Event, OpClass, RecordKind, Topic, VmChange, Writer
 from formation.core.event.copies import (
     BackupImported,
     BackupSetRemoved,
@@ -135,6 +135,26 @@ from formation.core.event.vms import (
 from formation.core.event.volumes import VOLUME_EVENT_TYPES
 from formation.core.event.voters import LevelRaised, NodeLeft, VoterApproved
 from formation.core.event.workflows import WORKFLOW_EVENT_TYPES
+
+# Strict type checkers reject a re-exported name that is not listed here.
+__all__ = [
+    "APP_EVENT_TYPES", "BODY_SIZE_MAX_BYTES", "EVENT_BY_VERB", "EVENT_TYPES", "JOB_EVENT_TYPES", "VOLUME_EVENT_TYPES",
+    "WORKFLOW_EVENT_TYPES", "AccountImported", "AccountKeyRotated", "AccountRecoverySet", "AccountRegistered",
+    "BackupImported", "BackupSetRemoved", "CellRecorded", "CellRemoved", "CheckpointWanted", "ClaimMade", "ClaimReleased",
+    "ClaimRenewed", "ClaimTransferred", "CommitteeProposed", "CopiesPlanned", "CopyReported", "DelegationGiven",
+    "DelegationRevoked", "DiskReturned", "Effect", "Event", "GrantGiven", "GrantRevoked", "GrowthInherited", "HoldersChosen",
+    "ImageBuilt", "ImageDropped", "ImageHeld", "ImageReady", "InvitationIssued", "InvitationRedeemed", "InvitationRevoked",
+    "Ipv4Configured", "Ipv4RangeProposed", "KeysSealed", "LanReported", "LevelRaised", "LocalPortsLeased", "NetLeased",
+    "NetworkAttached", "NetworkDetached", "NodeAdmitted", "NodeAdvertised", "NodeDismissed", "NodeLeft", "NodeSharingSet",
+    "OpClass", "OwnershipTransferred", "PointNamed", "PointRecorded", "PointRemoved", "PointsHeld", "PointsLost",
+    "PointsNeeded", "RecordKind", "RootNamed", "SnapshotRemoved", "SnapshotSaved", "SnapshotWished", "Topic", "ValueCounted",
+    "ValuePut", "ValueRemoved", "VmBooted", "VmChange", "VmClaimed", "VmCopiesSet", "VmCreated", "VmDeleted", "VmDescribed",
+    "VmDesired", "VmFailed", "VmFailoverConfirmed", "VmFailoverSet", "VmFitted", "VmGone", "VmLabelled", "VmMoved",
+    "VmMoving", "VmParked", "VmPaused", "VmPinned", "VmReady", "VmReconfigured", "VmRecovered", "VmRecoveredFromPoint",
+    "VmRedefined", "VmRenamed", "VmRequested", "VmResized", "VmRestricted", "VmScaled", "VmScheduled", "VmSleepSet",
+    "VmSlept", "VmStopped", "VmStopping", "VmSubmitted", "VmTrialEnded", "VmTrialRequested", "VmUpdated", "VmUsed",
+    "VolumeAdded", "VolumeGrown", "VolumeRemoved", "VoterApproved", "Writer", "event_body", "event_fields", "parse_event",
+]  # fmt: skip
 
 # Larger data belongs in a blob.
 BODY_SIZE_MAX_BYTES = 64 * 1024

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
 import json
 from pkgutil import resolve_name
 
@@ -23,6 +25,14 @@ def missing(path, members):
     return [f"{path}.{name}" for name in members if name not in declared and not hasattr(found, name)]
 
 
+def implicit_exports(module):
+    """Return the origin of each name that a module imports, but does not export as strict type checkers require."""
+    loaded = resolve_name(module)
+    imports = [node for node in ast.parse(inspect.getsource(loaded)).body if isinstance(node, ast.ImportFrom)]
+    origins = {each.asname or each.name: node.module for node in imports for each in node.names if each.asname != each.name}
+    return {name: origin for name, origin in origins.items() if name not in getattr(loaded, "__all__", ())}
+
+
 def test_every_released_class_keeps_its_path_and_its_members() -> None:
     assert [name for path, entry in CLASSES.items() for name in missing(path, entry.split()[1:])] == []
 
@@ -30,6 +40,17 @@ def test_every_released_class_keeps_its_path_and_its_members() -> None:
 @pytest.mark.parametrize(("module", "name"), DOCUMENTED)
 def test_the_names_that_the_reference_imports_keep_their_path(module: str, name: str) -> None:
     assert callable(resolve_name(f"{module}:{name}"))
+
+
+def test_type_checkers_accept_every_released_path() -> None:
+    paths = [tuple(path.split(":")) for path in CLASSES] + DOCUMENTED
+    implicit = {module: implicit_exports(module) for module in {module for module, _ in paths}}
+    assert [(module, name) for module, name in paths if name in implicit[module]] == []
+
+
+def test_type_checkers_accept_every_event_type_that_the_package_imports() -> None:
+    package = "formation.core.event"
+    assert [name for name, origin in implicit_exports(package).items() if origin.startswith(f"{package}.")] == []
 
 
 def test_the_check_can_fail() -> None:
