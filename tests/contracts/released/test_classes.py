@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import inspect
 import json
+from importlib.util import find_spec
 from pkgutil import resolve_name
 
 import pytest
@@ -62,3 +63,9 @@ def test_the_check_can_fail() -> None:
 @pytest.mark.deep("releases")
 def test_the_record_is_that_of_the_released_commits() -> None:
     assert record() == CLASSES
+
+
+@pytest.mark.xfail(reason="until its restart, a node runs from files that an upgrade replaces", raises=ModuleNotFoundError)
+@pytest.mark.parametrize("module", ["formation.cli.apps.web.worker", "formation.node.backups.folders.worker"])
+def test_a_node_of_0_4_0_finds_its_workers_until_it_is_restarted(module: str) -> None:
+    assert find_spec(module) is not None
