@@ -27,6 +27,7 @@ from formation.client.vm_request import random_name
 from formation.client.vms.condition import label_of
 from formation.core.errors import InterruptedByUserError, UsageError
 from formation.core.model.images.tag import LATEST, parse_tag
+from formation.core.own_names import own_name
 from formation.core.units import parse_duration_s
 
 _RESTART_POLICIES = {"no": "never", "unless-stopped": "always"}
@@ -180,7 +181,7 @@ def remove_vms(
     --yes. Named volumes are kept.
     """
     if force and not options["yes"]:
-        names = ", ".join(label_of(vm) for vm in find_vms(cli, vms) if _has_own_data(vm))
+        names = ", ".join(own_name(label_of(vm)) for vm in find_vms(cli, vms) if _has_own_data(vm))
         refusal = UsageError(
             f"nothing was deleted: the volumes and snapshots of {names} would be lost", hint="add --yes to delete them too"
         )

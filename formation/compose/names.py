@@ -13,6 +13,7 @@ import re
 
 from formation.core.ids import is_vm_id
 from formation.core.model.vm_networks import ANY, DEFAULT_NETWORK, NETWORK_NAME_LENGTH_MAX
+from formation.core.own_names import APP_VM_SUFFIX
 from formation.core.spec import ROOT_DISK, VOLUME_NAME_LENGTH_MAX
 
 APP_NAME_LENGTH_MAX = 40
@@ -51,7 +52,7 @@ def vm_name(app: str, service: str, *, is_ambiguous: bool = False) -> str:
 
 def app_vm_name(app: str) -> str:
     """Return the name of an app VM. No service's VM has two hyphens in a row."""
-    return f"{app}--vm"
+    return app + APP_VM_SUFFIX
 
 
 def volume_name(docker_name: str) -> str:

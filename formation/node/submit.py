@@ -18,9 +18,18 @@ import structlog
 import trio
 from msgspec import UNSET
 
+from formation.apps.planning.origins import text_about
 from formation.core.app import refuse_clone
 from formation.core.codec import decode, encode
-from formation.core.errors import ConflictError, DecodeError, NotFoundError, QuorumError, UnavailableError, UsageError
+from formation.core.errors import (
+    ConflictError,
+    DecodeError,
+    FormationError,
+    NotFoundError,
+    QuorumError,
+    UnavailableError,
+    UsageError,
+)
 from formation.core.event import (
     Event,
     NetworkAttached,
@@ -43,6 +52,7 @@ from formation.core.ids import NodeId, TraceId, trace_id_of, vm_id_of
 from formation.core.intent import SignedIntent, check_verified_intent, parse_intent
 from formation.core.model.vm_networks import DEFAULT_NETWORK, network_key
 from formation.core.model.workload.job import check_job
+from formation.core.own_names import own_name
 from formation.core.spec import Desired, Placement, VmPhase, VmRecord, VmSpec, check_vm_spec
 from formation.core.spec.mounts import lacks_bound_mounts
 from formation.node.checks.compatibility import ArchitectureChecks, check_service_recovery
@@ -141,6 +151,23 @@ class IntentSubmitter:
         """
         now_ms = self._local.now_ms()
         check_verified_intent(signed, is_genuine=self._state.replica.intent_holds(signed), now_ms=now_ms)
+        try:
+            return await self._submit_verified(signed, is_skipped, now_ms=now_ms)
+        except FormationError as error:
+            error.message = self._rejection_text(signed, error.message)
+            raise
+
+    def _rejection_text(self, signed: SignedIntent, text: str) -> str:
+        """The rules of the replicated state give the same reasons in every release, and so with stored names."""
+        view, owner = self._state.view, signed.account_id
+        vm = view.vm(signed.intent.object_id)
+        specs = (vm.spec, self._local.enclosing_vm(vm).spec) if vm is not None and vm.owner == owner else ()
+        volumes = [each.name for each in view.volumes() if each.owner == owner]
+        return text_about(text, specs, partial(self._local.origins, owner), volumes=volumes)
+
+    async def _submit_verified(
+        self, signed: SignedIntent, is_skipped: Callable[[SignedIntent], bool] | None, *, now_ms: int
+    ) -> Accepted:
         if self._is_repeated_step(signed) or (is_skipped is not None and is_skipped(signed)):
             return Accepted(object_id=object_id_of(signed), trace_id=trace_id_of(signed.digest), lane="", seq=0)
 
@@ -266,7 +293,7 @@ class IntentSubmitter:
         if spec.from_point is not None and view.vm(vm_id) is None:
             backups = self._state.replica.state.backups
             if void := backups.void_source(spec.from_point, owner=signed.account_id, only_on=spec.only_on):
-                raise ConflictError(f"cannot create {spec.name}: {void}", hint="formation backup list")
+                raise ConflictError(f"cannot create {own_name(spec.name)}: {void}", hint="formation backup list")
         self._architectures.check_images(spec)
         return vm_id, trace_id_of(signed.digest)
 
@@ -292,11 +319,11 @@ class IntentSubmitter:
         enclosing = self._local.enclosing_vm(vm)
         if event.restore and event.restore not in {snapshot.name for snapshot in vm.status.snapshots}:
             raise NotFoundError(
-                f"{vm.spec.name} has no snapshot {event.restore!r}", hint=f"formation vm snapshot list {vm.spec.name}"
+                f"{own_name(vm.spec.name)} has no snapshot {event.restore!r}", hint=f"formation vm snapshot list {vm.spec.name}"
             )
         verb = _verb_of(event)
         if vm.spec.job is not None and verb is Verb.PAUSE:
-            raise ConflictError(f"cannot pause {vm.spec.name}: it is a job", hint=f"formation vm stop {vm.spec.name}")
+            raise ConflictError(f"cannot pause {own_name(vm.spec.name)}: it is a job", hint=f"formation vm stop {vm.spec.name}")
         if event.maintenance_generation is not UNSET or (vm.spec.is_in_maintenance and verb is not Verb.PAUSE):
             # Maintenance can begin and end in any phase, like a restart.
             verb = Verb.RESTART
@@ -316,7 +343,7 @@ class IntentSubmitter:
         if verb is Verb.PAUSE and vm.status.generation < vm.spec.generation:
             # The VM may be about to stop for a restart, which would leave no memory to keep.
             raise ConflictError(
-                f"cannot pause {vm.spec.name}: an earlier request is still in progress",
+                f"cannot pause {own_name(vm.spec.name)}: an earlier request is still in progress",
                 hint=f"formation vm wait {vm.spec.name}",
             )
 
@@ -416,7 +443,9 @@ class IntentSubmitter:
 
 
 def _no_mounts(name: str) -> ConflictError:
-    return ConflictError(f"{name} would start without its bind-mounted data", hint="upgrade the client to version 0.3.0")
+    return ConflictError(
+        f"{own_name(name)} would start without its bind-mounted data", hint="upgrade the client to version 0.3.0"
+    )
 
 
 def _is_valid_maintenance(event: VmDesired) -> bool:

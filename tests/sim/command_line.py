@@ -17,6 +17,7 @@ from formation.cli.actions import follow
 from formation.cli.main import run_command_line
 from formation.cli.vms import migrate
 from formation.client.keystore import Keystore, Signer
+from tests.sim.generated_names import check_command
 from tests.unit.node.nodes import USER
 
 PACKAGES = ("actions", "apps", "backups", "compose", "vms", "volumes")
@@ -74,4 +75,6 @@ class CommandLine:
         out, err = (io.TextIOWrapper(io.BytesIO(), write_through=True) for _ in range(2))
         with redirect_stdout(out), redirect_stderr(err):
             status = await self._terminal.run(lambda _: run_command_line(shlex.split(line)), 0)
-        return status, out.buffer.getvalue().decode(), err.buffer.getvalue().decode()
+        output, messages = out.buffer.getvalue().decode(), err.buffer.getvalue().decode()
+        check_command(shlex.split(line), output, messages)
+        return status, output, messages

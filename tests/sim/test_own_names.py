@@ -10,12 +10,12 @@ from formation.node.feature import Feature
 from formation.node.owner.problem import Problem
 from tests.sim import test_app_backups
 from tests.sim.command_line import CommandLine
+from tests.sim.generated_names import check_command, leaks
 from tests.sim.nodes.plan import APP
 from tests.unit.node.nodes import USER, eventually
 
 pytestmark = pytest.mark.slow
 
-GENERATED = re.compile(r"\S*\w--\w\S*|shop-(?:postgres|web)-[a-z2-7]{6}|folder-[0-9a-f]+")
 LIFE = """
     plan
     up
@@ -46,10 +46,6 @@ LIFE = """
     down --volumes => 2
     down --volumes --yes
 """
-
-
-def leaks(text):
-    return GENERATED.findall(re.sub(r"formation [a-z].*", "", text))
 
 
 def compose_file(version):
@@ -90,13 +86,21 @@ def test_the_check_finds_each_kind_of_name():
     assert len(leaks(text)) == 4
 
 
+def test_the_check_of_every_command_can_fail():
+    check_command(["vm", "stop", "shop--vm"], "shop--vm is stopped\n", "Hint: name shop--drill")
+    with pytest.raises(AssertionError, match="shop--vm"):
+        check_command(["up"], "", "shop--vm runs on n0")
+
+
 def test_commands_and_problems_have_the_owners_names(monkeypatch):
     async def story(world, run):
         assert "created volume ./templates" in await run("up")
         node = world[0]
         volumes = [each["name"] for each in json.loads(await run("volume list -o json", is_raw=True))]
         assert len(leaks(" ".join(volumes))) == 3
-        text, hint = f"shop--vm lacks volume {', volume '.join(sorted(volumes))}", "formation vm show shop--vm"
+        app_vm = next(vm for vm in node.local.state.view.vms() if vm.spec.is_app_vm)
+        reported, hint = f"shop--vm lacks volume {', volume '.join(sorted(volumes))}", "formation vm show shop--vm"
+        text = node.local.text_about(app_vm, reported)
         problem = Problem(kind="copy", text=text, hint=hint, account=USER.account_id, delay_s=0)
         node.diagnostics.add(Feature(name="test", problems=[lambda: [problem]]))
 
@@ -109,7 +113,9 @@ def test_commands_and_problems_have_the_owners_names(monkeypatch):
         assert "shop's VM: no copy" in await run("doctor", status=None)
 
         assert "volume postgres_data" in await run("down --volumes", status=2)
-        assert len(leaks(await run("down --volumes -o json", status=2, is_raw=True))) == 2
+        assert "volume postgres_data" in await run("down --volumes -o json", status=2)
+        planned = json.loads(await run("plan -o json", is_raw=True))
+        assert sorted(each["name"] for each in planned["volumes"]) == sorted(volumes)
         removal = re.search(r"formation (volume remove \S+)", await run("down"))
         await run(f"{removal[1]} --yes", is_raw=True)
 

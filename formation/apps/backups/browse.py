@@ -16,6 +16,7 @@ from formation.client.copies.lookup import time_text
 from formation.client.intents import now_ms
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, NotFoundError
+from formation.core.own_names import own_volume
 from formation.core.share import is_host_file
 from formation.core.spec import VmSpec
 from formation.core.spec.mirrors import mirror_name
@@ -113,7 +114,7 @@ def open_backup(reader: Reader, found: Found, name: str, key: KeyPair, *, is_vol
     mounts, volume = mounts_in(found.backup, name, is_volume=is_volume)
     disks = {}
     for saved in found.backup.volumes:
-        keyring = unseal(saved.sealed_keys, key, what=f"volume {saved.name}")
+        keyring = unseal(saved.sealed_keys, key, what=f"volume {own_volume(saved.name, found.origins)}")
         disks[saved.name] = StoredDisk(keyring, saved.root)
     with scratch_folder() as folder, reader.objects(found, folder) as read, ExitStack() as stack, invalid_content("the backup"):
         yield GuestFiles(read, disks, mounts, folder, stack, volume=volume)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache
 
+from formation.apps.planning.origins import origins_of_services
 from formation.backup.keyring import Keyring
 from formation.backup.target.history import BackupName
 from formation.backup.target.location import Access
@@ -14,6 +15,7 @@ from formation.client.copies.contents import unseal
 from formation.client.copies.lookup import time_text
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DecodeError, FormationError, HostError, NotFoundError, UnavailableError, UsageError
+from formation.core.own_names import Origins, own_volume
 from formation.core.units import format_size
 
 Source = str | Access
@@ -59,6 +61,13 @@ class Found:
     keyring: Keyring | None = None
     is_authentic: bool = True
     """Whether the account's current key, or the one that opened it, has vouched for its writer."""
+    app_origins: Origins = field(default_factory=dict, repr=False, compare=False)
+    """The origins of the deployed app. A backup lacks the keys of its named volumes."""
+
+    @property
+    def origins(self) -> Origins:
+        """What the owner calls its volumes."""
+        return {**origins_of_services(self.backup.app, self.backup.release.services), **self.app_origins}
 
     @property
     def machine(self) -> str:
@@ -69,7 +78,10 @@ class Found:
     @property
     def contents(self) -> str:
         """What it holds, for its owner."""
-        volumes = [f"{volume.name} ({_size_text(volume)})" for volume in self.backup.volumes] or ["no volumes"]
+        origins = self.origins
+        volumes = [f"{own_volume(volume.name, origins)} ({_size_text(volume)})" for volume in self.backup.volumes] or [
+            "no volumes"
+        ]
         folders = [_folder_text(folder) for folder in self.backup.folders]
         return ", ".join([f"release {self.backup.release.number}", *volumes, *folders])
 
@@ -99,12 +111,19 @@ class Catalog:
     """Opens the records that `read` returns. `signers` are the public keys, beside that of `key`, that vouch for writers."""
 
     def __init__(
-        self, records: Iterable[Stored], read: Callable[[Stored], bytes], key: KeyPair, signers: Collection[bytes] = ()
+        self,
+        records: Iterable[Stored],
+        read: Callable[[Stored], bytes],
+        key: KeyPair,
+        signers: Collection[bytes] = (),
+        *,
+        app_origins: Origins | None = None,
     ) -> None:
         self.records = tuple(records)
         self.open = lru_cache(_OPENED_COUNT_MAX)(self._open)
         """Returns a backup, or the reason for which it cannot be read. That is a `DeniedError` for another key's."""
         self._read, self._key, self._signers = read, key, {key.public_key, *signers}
+        self._app_origins = app_origins or {}
 
     def _open(self, stored: Stored) -> Found | FormationError:
         hint = "choose another one with --list and --at TIME"
@@ -128,4 +147,5 @@ class Catalog:
             writer=stored.name.writer,
             keyring=keyring,
             is_authentic=envelope.signer in self._signers,
+            app_origins=self._app_origins,
         )

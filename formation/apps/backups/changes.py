@@ -21,6 +21,7 @@ from formation.apps.backups.selection import Choice
 from formation.apps.engine.placement import plan_with_placement
 from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
+from formation.apps.planning.origins import describe_loss, origins_of_services
 from formation.apps.planning.planner import plan_release, plan_removal
 from formation.apps.planning.steps import Problem, Target
 from formation.apps.planning.targets import event_of, target_of_release
@@ -33,6 +34,7 @@ from formation.core.app import ServiceRelease, volume_paths
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError
 from formation.core.event.volumes import VolumesRestored
+from formation.core.own_names import Origins, own_name, own_volume, own_volumes
 from formation.core.spec.mirrors import MIRROR_ORIGIN, is_mirror_name
 
 
@@ -187,8 +189,9 @@ def _volume_sizes_gib(services: Sequence[ServiceRelease], restored: Mapping[str,
 
 def _app_questions(services: Sequence[ServiceRelease], restored: Collection[str], observed: Observed) -> Iterator[str]:
     """Yield what would happen to the app's present services and data."""
+    origins = {**origins_of_services(observed.name, services), **observed.origins}
     if replaced := sorted(observed.volumes.keys() & restored):
-        yield _replacement_text(replaced)
+        yield _replacement_text(replaced, observed.origins)
     elif observed.members():
         yield f"the services of {observed.name} would be replaced"
     for service in services:
@@ -196,10 +199,12 @@ def _app_questions(services: Sequence[ServiceRelease], restored: Collection[str]
         if spec.name in observed.vms and not spec.is_app_vm:
             added_since = volume_paths(observed.vms[spec.name].spec).keys() - volume_paths(spec).keys()
             for name in sorted(added_since):
-                yield f"{spec.name} would no longer mount volume {name}, as at the time of the backup"
+                volume = own_volume(name, origins)
+                yield f"{own_name(spec.name)} would no longer mount volume {volume}, as at the time of the backup"
     for name in sorted(volumes_of(services).difference(restored)):
         has_data = name in observed.volumes and observed.volumes[name].node_id
-        yield f"volume {name} is not in this backup, and would {'keep its present data' if has_data else 'be empty'}"
+        effect = "keep its present data" if has_data else "be empty"
+        yield f"volume {own_volume(name, origins)} is not in this backup, and would {effect}"
 
 
 def plan_volumes(given: Circumstances, choice: Choice) -> Changes:
@@ -219,7 +224,7 @@ def plan_volumes(given: Circumstances, choice: Choice) -> Changes:
 
 def _volume_questions(names: Sequence[str], target: Target, observed: Observed) -> Iterator[str]:
     if replaced := [name for name in names if name in observed.volumes]:
-        yield _replacement_text(replaced)
+        yield _replacement_text(replaced, observed.origins)
     if observed.app is None:
         yield f"{observed.name} is not deployed here, so only a Compose file with external: true could use the data"
     deployed = [each for each in target.services if each.name not in target.untouched]
@@ -242,9 +247,9 @@ def _volume_homes(given: Circumstances, names: Sequence[str], target: Target) ->
     return {name: homes.get(name, given.here) for name in names}
 
 
-def _replacement_text(volumes: Sequence[str]) -> str:
+def _replacement_text(volumes: Sequence[str], origins: Origins) -> str:
     names = (MIRROR_ORIGIN if is_mirror_name(name) else name for name in volumes)
-    return f"the data in {', '.join(names)} would be replaced, and kept as retained disks"
+    return f"the data in {own_volumes(names, origins)} would be replaced, and kept as retained disks"
 
 
 def _check_deployable(
@@ -263,7 +268,8 @@ def _check_deployable(
         # Otherwise the nodes would count what the restore replaces.
         problems += plan_with_placement(session, target, after, pending=pending)[0].problems
     hint = "remove it first, or make a volume outlive its VM with formation volume keep"
-    problems += [Problem(f"it would delete {loss}", hint) for loss in (*plan_removal(replaced).losses, *plan.losses)]
+    losses = (*plan_removal(replaced).losses, *plan.losses)
+    problems += [Problem(f"it would delete {describe_loss(loss, replaced)}", hint) for loss in losses]
     if nodes_older_than(VolumesRestored.since, session.nodes()):
         problems.append(Problem(f"all nodes need version {VolumesRestored.since}", "formation node list shows their versions"))
     _reject(session, problems)

@@ -52,7 +52,9 @@ class Finder:
             records = []
         else:
             records = self._list(find_access(source) if isinstance(source, str) and "/" in source else source)
-        self._catalog = Catalog(records, self._reader.read, key, [session.signer.key.public_key])
+        self._catalog = Catalog(
+            records, self._reader.read, key, [session.signer.key.public_key], app_origins=self._observed.origins
+        )
 
     def rows(self, warn: Callable[[str], None]) -> list[ListedBackup]:
         """Describe each backup, oldest first. `warn` receives what is left out."""
@@ -73,7 +75,7 @@ class Finder:
                 questions.append(f"the cluster's points have no libraries; --at {time_text(choice.found.until_ms)} has them")
             for volume in point.backup.volumes:
                 if self._cluster and (not wanted.volumes or volume.name in wanted.full_names(self._session.name)):
-                    questions += point_questions(volume, self._cluster.sizes_bytes(volume.name))
+                    questions += point_questions(volume, self._cluster.sizes_bytes(volume.name), point.origins)
             return Choice(point, questions=questions)
         if choice is None:
             raise self._nothing_found(wanted, doubts)
@@ -107,7 +109,7 @@ class Finder:
         backup = self._cluster.find(at_ms, wanted.full_names(self._session.name))
         if backup is None or (choice and choice.is_own and backup.taken_ms <= choice.found.until_ms):
             return None
-        return Found(backup=backup, until_ms=now_ms() if at_ms is None else at_ms)
+        return Found(backup=backup, until_ms=now_ms() if at_ms is None else at_ms, app_origins=self._observed.origins)
 
     def _nothing_found(self, wanted: Wanted, doubts: list[FormationError]) -> FormationError:
         when = "" if wanted.until_ms is None else f" from {time_text(max(wanted.until_ms, 0))} or earlier"

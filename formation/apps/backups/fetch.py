@@ -15,6 +15,7 @@ from formation.api.restores import FETCH_APP_BACKUP, DamagedFile, FetchBackupLin
 from formation.apps.backups.plan import RestorePlan
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.session import AppSession
+from formation.apps.planning.origins import text_about
 from formation.backup.target.record import SavedVolume
 from formation.backup.target.restore_messages import FetchBackup, WantedVolume
 from formation.client.backups.api import Backups
@@ -23,11 +24,12 @@ from formation.client.backups.jobs import await_line
 from formation.client.backups.targets import Targets
 from formation.client.copies.contents import unseal
 from formation.core.codec import decode
-from formation.core.errors import NotFoundError
+from formation.core.errors import FormationError, NotFoundError
 from formation.core.event.copies import BackupImported, PointNamed, Receipt, import_set_id
 from formation.core.event.volumes import RestoredVolume
 from formation.core.model.copies import PointRef
 from formation.core.model.restriction import permits
+from formation.core.own_names import own_volume
 from formation.core.units import format_size
 
 
@@ -52,6 +54,18 @@ class Fetch:
 
     def run(self) -> list[RestoredVolume]:
         """Return where the node has put each volume."""
+        try:
+            return self._fetch()
+        except FormationError as error:
+            error.message = self._from_node(error.message)
+            raise
+
+    def _from_node(self, text: str) -> str:
+        """The node gets only the stored names of the volumes, and may not have their app."""
+        found = self._plan.found
+        return text_about(text, (), lambda: found.origins, volumes=[each.name for each in found.backup.volumes])
+
+    def _fetch(self) -> list[RestoredVolume]:
         plan = self._plan
         may_start_early = not (plan.salvages or plan.verifies_first)
         transfer_id = secrets.token_hex(16) if may_start_early else None
@@ -68,9 +82,14 @@ class Fetch:
                 restored.append(plan.restored(volume, point=self._import(volume, line)))
             if line.get("is_incomplete"):
                 self.transfer_id = transfer_id
-                self._report("done", "", f"opened volume {volume.name}; its data follows in the background", since_s=started_s)
+                self._report(
+                    "done",
+                    "",
+                    f"opened volume {own_volume(volume.name, plan.found.origins)}; its data follows in the background",
+                    since_s=started_s,
+                )
             else:
-                self._report("done", "", f"fetched volume {volume.name}", since_s=started_s)
+                self._report("done", "", f"fetched volume {own_volume(volume.name, plan.found.origins)}", since_s=started_s)
         started_s = time.monotonic()
         await_line(lines, "result", self._progress)
         if request.images.keys() - self.damaged_images:
@@ -136,7 +155,7 @@ class Fetch:
 
     def _progress(self, activity: str, done_bytes: int, total_bytes: int) -> None:
         amount = f", {format_size(done_bytes)} of {format_size(total_bytes)}" if total_bytes else ""
-        self._report("waiting", "", f"the backup ({activity}{amount})", since_s=self._started_s)
+        self._report("waiting", "", f"the backup ({self._from_node(activity)}{amount})", since_s=self._started_s)
 
     def _import(self, volume: SavedVolume, line: FetchBackupLine) -> PointRef:
         session = self._session
@@ -167,7 +186,10 @@ def from_cluster(session: AppSession, plan: RestorePlan, kept: ExitStack | None 
         held = (each for each in backups["points"] if each["holders"])
         point = next((each for each in held if b64decode(each["root"]) == volume.root), None)
         if point is None:
-            raise NotFoundError(f"the point of volume {volume.name} was pruned meanwhile", hint="run the command again")
+            raise NotFoundError(
+                f"the point of volume {own_volume(volume.name, plan.found.origins)} was pruned meanwhile",
+                hint="run the command again",
+            )
         if kept is not None:
             kept.enter_context(client.keeping(backups, point))
         restored.append(plan.restored(volume, point=PointRef(volume.set_id, point["number"])))

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from formation.apps.backups.releases import volumes_of
 from formation.apps.backups.selection import volume_names
-from formation.apps.engine.origins import origins_of_services
 from formation.apps.planning.observed import Observed, ObservedVm, service_of
+from formation.apps.planning.origins import origins_of_services
 from formation.apps.planning.planner import removal_order
 from formation.apps.planning.steps import Step, StopVm, Target
 from formation.apps.planning.targets import target_of_release
@@ -19,6 +19,7 @@ from formation.client.copies.lookup import time_text
 from formation.core.app import AppRelease, Outcome, ServiceRelease, release_in_use, succeeded_jobs, volume_paths
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.intent import TIME_MS_MAX
+from formation.core.own_names import own_name, own_volume
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.mirrors import mirror_name, uses_folders
@@ -46,7 +47,8 @@ def partial_target(observed: Observed, volumes: Collection[str]) -> Target:
         if vm in deployed:
             continue
         if held := set(volumes) & {*vm.spec.named_volumes, *mounted_volumes(vm.spec)}:
-            message = f"cannot restore volume {min(held)}: {vm.spec.name} has it, and is not in the release of {observed.name}"
+            volume, holder = own_volume(min(held), observed.origins), own_name(vm.spec.name)
+            message = f"cannot restore volume {volume}: {holder} has it, and is not in the release of {observed.name}"
             raise ConflictError(message, hint=f"delete that VM first: formation vm delete {vm.spec.name}")
     return target
 

@@ -40,6 +40,7 @@ from formation.core.event.volumes import RestoredVolume
 from formation.core.ids import digest_of
 from formation.core.model.copies import PointRef
 from formation.core.model.workload.workflow import Workflow, update_name
+from formation.core.own_names import own_volume
 from formation.core.spec.architectures import architecture_field, architecture_of
 from formation.releases import Capability
 
@@ -251,7 +252,7 @@ def _check_backup(changes: Changes, options: RestoreOptions, key: KeyPair) -> No
     """Raise an error unless the key opens each restored volume, and the backup can be verified if that is requested."""
     for volume in changes.found.backup.volumes:
         if volume.name in changes.homes:
-            unseal(volume.sealed_keys, key, what=f"volume {volume.name}")
+            unseal(volume.sealed_keys, key, what=f"volume {own_volume(volume.name, changes.found.origins)}")
     if options.verifies_first and changes.found.source is None:
         raise UsageError("--verify-first needs a backup at a target, and this one is in the cluster", hint="add --from TARGET")
 

@@ -26,6 +26,7 @@ from formation.apps.engine.session import AppSession
 from formation.apps.engine.turn import Turn
 from formation.apps.planning.containers import detach_volumes
 from formation.apps.planning.observed import Observed, ObservedVm, service_of
+from formation.apps.planning.origins import describe_loss
 from formation.apps.planning.planner import plan_release, plan_removal
 from formation.apps.planning.steps import Plan, StartVm, Target
 from formation.client.copies.lookup import is_reachable, time_text
@@ -322,7 +323,7 @@ class _Swap:
         replaced = observed if partial is None else replaced_part(observed, partial)
         removal = plan_removal(replaced)
         if removal.losses:
-            raise ConflictError(f"the restore would now also delete {removal.losses[0]}", hint=_AGAIN)
+            raise ConflictError(f"the restore would now also delete {describe_loss(removal.losses[0], observed)}", hint=_AGAIN)
         stops = () if partial is None else container_stops(observed, partial)
         self._deployer.apply(Plan(first=stops, services=removal.services))
         holders = {vm.spec.name for vm in replaced.members() if vm.spec.named_volumes}

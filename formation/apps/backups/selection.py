@@ -16,6 +16,7 @@ from formation.backup.target.record import AppBackup, SavedVolume
 from formation.client.copies.lookup import parse_time_ms, time_text
 from formation.compose.names import volume_name
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UsageError
+from formation.core.own_names import Origins, own_volume
 from formation.core.spec.mirrors import is_mirror_name
 from formation.core.units import KIB, format_size
 
@@ -95,11 +96,13 @@ def has_same_data(left: AppBackup, right: AppBackup) -> bool:
     return [(each.name, each.root) for each in left.volumes] == [(each.name, each.root) for each in right.volumes]
 
 
-def point_questions(volume: SavedVolume, sizes_bytes: Mapping[int, int]) -> Iterator[str]:
+def point_questions(volume: SavedVolume, sizes_bytes: Mapping[int, int], origins: Origins) -> Iterator[str]:
     """Compare a point of the cluster with the volume's recent ones, whose sizes are given by their times."""
     recent_ms = [each for each in sizes_bytes if 0 < volume.taken_ms - each < SETTLED_AFTER_MS]
     for taken_ms in sorted(recent_ms, reverse=True):
-        if loss := next(_shrinkage(f"point of {volume.name}", sizes_bytes[taken_ms], volume.size_bytes), None):
+        if loss := next(
+            _shrinkage(f"point of {own_volume(volume.name, origins)}", sizes_bytes[taken_ms], volume.size_bytes), None
+        ):
             yield f"this backup {loss.text} an earlier one; --at {time_text(taken_ms)} chooses that one"
             return
 
@@ -180,7 +183,7 @@ class Selection:
             hint = f"choose with --machine {_short_id(found)} or --machine {_short_id(other)}; --list shows their backups"
             # A new machine that ran `up` before the restore has made backups of an empty app.
             is_successor = found.until_ms - first_ms < SETTLED_AFTER_MS and not is_named
-            loss = next(self._losses(other.backup, found.backup), None) if is_successor else None
+            loss = next(self._losses(other, found.backup), None) if is_successor else None
             if other.writer in rivals and other.until_ms >= first_ms:
                 message = f"machines {found.machine} and {other.machine} both make backups of {found.backup.app}"
                 choice.objections.append(ConflictError(message, hint=hint))
@@ -214,8 +217,8 @@ class Selection:
         found = later = choice.found
         reported: set[str] = set()
         for earlier in self._before(found):
-            sudden = {loss.subject for loss in self._losses(earlier.backup, later.backup)} - reported
-            for loss in self._losses(earlier.backup, found.backup):
+            sudden = {loss.subject for loss in self._losses(earlier, later.backup)} - reported
+            for loss in self._losses(earlier, found.backup):
                 if loss.subject not in sudden:
                     continue
                 reported.add(loss.subject)
@@ -230,7 +233,8 @@ class Selection:
                     choice.objections.append(ConflictError(text, hint=hint))
             later = earlier
 
-    def _losses(self, earlier: AppBackup, later: AppBackup) -> Iterator[_Loss]:
+    def _losses(self, found: Found, later: AppBackup) -> Iterator[_Loss]:
+        earlier, origins = found.backup, found.origins
         volumes = {each.name: each for each in later.volumes}
         only = self._wanted.full_names(later.app)
         for old in earlier.volumes:
@@ -239,15 +243,16 @@ class Selection:
             if is_mirror_name(old.name) and (old.name not in volumes or not any(each.is_mirrored for each in later.folders)):
                 # Its folders have snapshots instead.
                 continue
+            subject = f"volume {own_volume(old.name, origins)}"
             if (new := volumes.get(old.name)) is None:
                 is_needed = old.name in (only or volumes_of(later.release.services))
-                yield _Loss(f"volume {old.name}", f"lacks volume {old.name}, which is in", is_empty=is_needed)
+                yield _Loss(subject, f"lacks {subject}, which is in", is_empty=is_needed)
             elif old.volume_id and new.volume_id not in ("", old.volume_id) and _size_bytes(new) < LOST_BYTES_MIN:
-                yield _Loss(f"volume {old.name}", f"has a new and nearly empty volume {old.name}, in place of that in")
+                yield _Loss(subject, f"has a new and nearly empty {subject}, in place of that in")
             elif old.data_bytes is None or new.data_bytes is None:
-                yield from _shrinkage(f"volume {old.name}", old.size_bytes, new.size_bytes)
+                yield from _shrinkage(subject, old.size_bytes, new.size_bytes)
             else:
-                yield from _shrinkage(f"volume {old.name}", old.data_bytes, new.data_bytes)
+                yield from _shrinkage(subject, old.data_bytes, new.data_bytes)
         if not only:
             yield from _folder_losses(earlier, later)
 

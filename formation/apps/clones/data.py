@@ -21,6 +21,7 @@ from formation.core.app import AppRelease, ServiceRelease, release_in_use, succe
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event.volumes import RestoredVolume
 from formation.core.model.copies import PointRef, is_automatic
+from formation.core.own_names import Origins, own_name, own_volume
 from formation.core.spec.architectures import architecture_field
 
 
@@ -73,10 +74,10 @@ def present_data(
 
     def on_progress(activity: str, _done_bytes: int, _total_bytes: int) -> None:
         beat()
-        report("waiting", "", f"the data of {session.name} ({activity})", since_s=started_s)
+        report("waiting", "", f"the data of {own_name(session.name)} ({activity})", since_s=started_s)
 
     attached = {row["name"]: row["vm_id"] for row in rows if row["state"] == "attached" and row["is_node_up"]}
-    points = {row["name"]: _last_point(row, report) for row in rows if row["name"] not in attached}
+    points = {row["name"]: _last_point(row, report, observed.origins) for row in rows if row["name"] not in attached}
     if attached:
         taken = take_points(session, sorted(set(attached.values())), on_progress)
         if needs_state:
@@ -84,24 +85,29 @@ def present_data(
         points |= {name: PointRef(vm_id, taken["numbers"][vm_id]) for name, vm_id in attached.items()}
         for warning in taken["warnings"]:
             report("warning", "", warning)
-        report("done", "", f"saved the present data of {session.name}", since_s=started_s)
+        report("done", "", f"saved the present data of {own_name(session.name)}", since_s=started_s)
     volumes = tuple(_restored(row, points[row["name"]], observed.vm_by_id(row["vm_id"])) for row in rows)
     return CloneData(taken_ms=taken_ms, volumes=volumes, succeeded=succeeded)
 
 
-def _last_point(row: ShownVolume, report: Reporter) -> PointRef:
+def _last_point(row: ShownVolume, report: Reporter, origins: Origins) -> PointRef:
     """Return the point of a volume that no reachable VM has. `down` takes one after the last write."""
     copy = row["copy"]
     if copy is not None and not row["vm_id"]:
         if not (copy["is_current"] or row["state"] == "recovered"):
             when = time_text(copy["taken_ms"])
-            report("warning", "", f"volume {row['name']} comes from its backup of {when}, which may lack its last writes")
+            report(
+                "warning",
+                "",
+                f"volume {own_volume(row['name'], origins)} comes from its backup of {when}, which may lack its last writes",
+            )
         return PointRef(copy["set_id"], copy["number"])
     cause, fix = f"it is {row['state']}", "start the app with formation up"
     if row["node"] and not row["is_node_up"]:
         cause, fix = f"{row['node']} is unreachable", "start that node"
     raise ConflictError(
-        f"cannot read the present data of volume {row['name']}: {cause}", hint=f"{fix}, or clone a backup with --at TIME"
+        f"cannot read the present data of volume {own_volume(row['name'], origins)}: {cause}",
+        hint=f"{fix}, or clone a backup with --at TIME",
     )
 
 

@@ -25,6 +25,7 @@ from formation.client.copies import get_set
 from formation.core.app import ServiceRelease
 from formation.core.errors import ConflictError
 from formation.core.model.restriction import permits
+from formation.core.own_names import own_name
 from formation.core.share import NODE_ID_LABEL
 from formation.core.units import GIB, MIB, format_size
 
@@ -109,7 +110,9 @@ def choose_homes(
 
 def _check_names(session: AppSession, clone: Target) -> None:
     for problem in find_conflicts(clone, clone.services, session.observe()):
-        raise ConflictError(f"cannot create {session.name}: {problem.message}", hint="choose another name, or rename that VM")
+        raise ConflictError(
+            f"cannot create {own_name(session.name)}: {problem.message}", hint="choose another name, or rename that VM"
+        )
 
 
 def _bound_node(service: ServiceRelease, fixed: Mapping[str, str]) -> str:

@@ -22,6 +22,7 @@ from formation.compose.names import APP_NAME_LENGTH_MAX, app_label
 from formation.core.app import Outcome, refuse_clone
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UsageError
 from formation.core.model.workload.clone import LIFETIME_S_DEFAULT, original_of
+from formation.core.own_names import own_name
 from formation.releases import Capability
 
 LIFETIME_S_MAX = 366 * 86_400
@@ -113,7 +114,7 @@ def _join(session: AppSession, report: Reporter, original: str, *, is_sealed: bo
     spec = request.release.target().services[0].spec
     if (spec.clone_of, bool(spec.is_sealed)) != (original, is_sealed):
         raise _taken(session.name)
-    report("note", "", f"following an earlier command, which is creating {session.name} with the data that it chose")
+    report("note", "", f"following an earlier command, which is creating {own_name(session.name)} with the data that it chose")
     with _cleaned_up(session):
         attach(session, report, workflow)
     return True
@@ -154,7 +155,7 @@ def _cleaned_up(session: AppSession) -> Iterator[None]:
     except FormationError as exc:
         name = session.name
         if judge_error(session, exc).result is Result.FAILED:
-            lines = [exc.message, f"{name} stays for inspection until it expires, or until formation down -p {name}."]
+            lines = [exc.message, f"{own_name(name)} stays for inspection until it expires, or until formation down -p {name}."]
             if any(vm.spec.is_sealed for vm in session.observe().members()):
                 lines.append("It is sealed. If it needs the internet or the LAN to start, clone it with --unsealed.")
             raise type(exc)("\n".join(lines), hint=exc.hint) from exc

@@ -24,6 +24,7 @@ from formation.core.app import is_clone
 from formation.core.errors import ConflictError, FormationError, NotFoundError
 from formation.core.model.workload.clone import LIFETIME_S_DEFAULT, clone_prefix, original_of
 from formation.core.model.workload.workflow import Scope, change_name, expiry_name, update_name
+from formation.core.own_names import clone_title
 
 KIND = "expiry"
 RETRY_MS = 10 * 60_000
@@ -95,7 +96,7 @@ def run_expiry(turn: Turn) -> Postponed | None:
     try:
         remove_clone(session, turn.report)
     except FormationError as exc:
-        turn.report("warning", "", f"cannot remove the clone {session.name} yet: {exc.message}")
+        turn.report("warning", "", f"cannot remove {clone_title(session.name)} yet: {exc.message}")
         return Postponed(now_ms() + RETRY_MS)
     return None
 

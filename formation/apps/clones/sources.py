@@ -29,6 +29,7 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError
 from formation.core.model.restriction import permits
 from formation.core.model.workload.clone import clone_volume_name
+from formation.core.own_names import own_name, own_volume
 from formation.core.share import NODE_ID_LABEL
 from formation.core.spec import Desired
 
@@ -76,7 +77,7 @@ class Past:
         for warning in (*found.backup.warnings, *choice.notes, *choice.questions, *adapted.questions):
             report("warning", "", warning)
         for name in sorted(volumes_of(opened.services) - {each.name for each in found.backup.volumes}):
-            report("warning", "", f"volume {name} is not in this backup, and starts empty")
+            report("warning", "", f"volume {own_volume(name, found.origins)} is not in this backup, and starts empty")
 
     def homes(self, clone: AppSession) -> dict[str, str]:
         """See `choose_homes`. What comes from a target stays on the connected node, which reads it."""
@@ -88,7 +89,7 @@ class Past:
         for spec in holders:
             if not permits(spec.only_on, self._here) or spec.require.get(NODE_ID_LABEL, self._here) != self._here:
                 raise ConflictError(
-                    f"{spec.name} is tied to another node than the one that reads {source_text(self._found.source)}",
+                    f"{own_name(spec.name)} is tied to another node than the one that reads {source_text(self._found.source)}",
                     hint="run the command on its node, with --from LOCATION",
                 )
         fixed = dict.fromkeys(sizes_bytes, self._here)

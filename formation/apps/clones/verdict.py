@@ -24,6 +24,7 @@ from formation.core.model.workload.reasons import (
     reports_missing_attachment,
     reports_unusable_disk,
 )
+from formation.core.own_names import own_name
 from formation.core.spec import Desired, VmPhase
 
 NOT_HTTP = 0
@@ -102,7 +103,7 @@ def machine_fault(observed: Observed) -> str:
     """Return how a node keeps one of an app's VMs from running; empty if none does."""
     for vm in observed.members():
         if vm.spec.desired is Desired.RUNNING and _lacks_machine(vm):
-            return f"{vm.spec.name} could not run: {vm.reason or vm.phase}"
+            return f"{own_name(vm.spec.name)} could not run: {vm.reason or vm.phase}"
     return ""
 
 

@@ -23,6 +23,7 @@ from formation.apps.engine.session import AppSession
 from formation.apps.engine.workflows import await_update
 from formation.apps.planning import targets
 from formation.apps.planning.observed import Observed
+from formation.apps.planning.origins import describe_loss
 from formation.apps.planning.planner import plan_release
 from formation.apps.planning.reachability import unreachable_services
 from formation.apps.planning.steps import Plan, Target
@@ -105,7 +106,8 @@ def _final_steps(session: AppSession, shown: AppPlan, target: Target, observed: 
     plan, _ = plan_with_placement(session, target, observed)
     shown.with_plan(plan).check(can_confirm=yes)
     if unseen := set(plan.losses) - set(shown.plan.losses):
-        raise ConflictError(f"the plan would now also delete {min(unseen)}; nothing was changed", hint="run the command again")
+        loss = describe_loss(min(unseen), shown.observed)
+        raise ConflictError(f"the plan would now also delete {loss}; nothing was changed", hint="run the command again")
     return plan
 
 

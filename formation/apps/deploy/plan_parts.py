@@ -11,6 +11,7 @@ from formation.apps.deploy.folders.plan import FolderPlan
 from formation.apps.deploy.network.networks import NetworkPlan
 from formation.apps.deploy.sources import Sources
 from formation.apps.planning.observed import Observed
+from formation.apps.planning.origins import describe_loss
 from formation.apps.planning.steps import Plan, Target
 from formation.apps.updates.control import PolicyPlan
 from formation.compose.definition import AppDefinition
@@ -59,6 +60,6 @@ class PlannedFiles:
     """None: nothing in the plan is optional."""
 
 
-def loss_questions(plan: Plan) -> tuple[str, ...]:
+def loss_questions(plan: Plan, observed: Observed) -> tuple[str, ...]:
     """Return a question for each thing that a plan would delete."""
-    return tuple(f"this would delete {loss}" for loss in plan.losses)
+    return tuple(f"this would delete {describe_loss(loss, observed)}" for loss in plan.losses)

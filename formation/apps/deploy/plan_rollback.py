@@ -27,7 +27,7 @@ def plan_rollback(session: AppSession, number: int | None) -> AppPlan:
     plan = dataclasses.replace(plan, notes=(*plan.notes, *notes), problems=(*plan.problems, *access.problems))
     return AppPlan(
         name=session.name,
-        questions=(*loss_questions(plan), *orphan_questions(session, target, observed)),
+        questions=(*loss_questions(plan, observed), *orphan_questions(session, target, observed)),
         rollback_of=release.number,
         release=PlannedRelease(
             observed=observed, target=target, plan=plan, placement=placement, origin=observed.releases[-1].origin

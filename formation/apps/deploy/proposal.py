@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 from formation.apps.deploy.data.request import Request
 from formation.apps.deploy.plan_details import PlanDetails
 from formation.apps.deploy.plan_parts import Fallback, PlannedFiles, PlannedRelease
-from formation.apps.engine.origins import origins_of_app, origins_of_services
 from formation.apps.engine.progress import OnProgress, Reporter
 from formation.apps.planning.architectures import offers
 from formation.apps.planning.observed import Observed
+from formation.apps.planning.origins import origins_of_services
 from formation.apps.planning.steps import Plan, Problem, Target
-from formation.compose.own_names import Origins
 from formation.core.errors import ConflictError
+from formation.core.own_names import Origins
 
 if TYPE_CHECKING:
     from formation.apps.access.plan import AccessPlan
@@ -174,8 +174,7 @@ class AppPlan:
     def origins(self) -> Origins:
         """What the owner calls the volumes and host folders that the app has and would have."""
         names = self.definition.project_names if self.definition else None
-        before = origins_of_app(self.observed.app, self.observed.project_names)
-        return {**before, **origins_of_services(self.name, self.target.services, names)}
+        return {**self.observed.origins, **origins_of_services(self.name, self.target.services, names)}
 
     def check(self, *, can_confirm: bool = False) -> None:
         """Raise `ConflictError` if the plan cannot be applied. `can_confirm`: there is a terminal, or `yes`."""

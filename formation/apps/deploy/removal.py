@@ -16,6 +16,7 @@ from formation.apps.engine.scopes import change_scope
 from formation.apps.engine.session import AppSession
 from formation.apps.engine.workflows import attach, await_update, carry_out, restriction_of, running_change
 from formation.apps.planning.observed import Observed
+from formation.apps.planning.origins import describe_loss
 from formation.apps.planning.planner import plan_removal
 from formation.apps.planning.targets import deletable_volumes
 from formation.apps.updates.control import forget_logins
@@ -73,7 +74,8 @@ def remove(
 ) -> Removal:
     """Take an app down. Repeating an interrupted removal completes it."""
     if removal.losses and not yes:
-        raise UsageError(f"this would delete {', '.join(removal.losses)}; nothing was changed", hint="confirm it with yes=True")
+        losses = ", ".join(describe_loss(loss, removal.observed) for loss in removal.losses)
+        raise UsageError(f"this would delete {losses}; nothing was changed", hint="confirm it with yes=True")
     report = Reporter(on_progress)
     await_update(session, report)
     observed = session.observe()

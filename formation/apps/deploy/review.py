@@ -101,7 +101,7 @@ def _plan_permissions(session: AppSession, draft: Draft, identity: _Identity) ->
 def _collect_questions(session: AppSession, draft: Draft, identity: _Identity, access: AccessPlan) -> tuple[str, ...]:
     """Return all that the user must confirm, in the order in which it is shown."""
     folders = draft.storage.folders
-    questions = [*identity.questions, *loss_questions(draft.plan), *folders.questions]
+    questions = [*identity.questions, *loss_questions(draft.plan, draft.observed), *folders.questions]
     if not draft.request.is_files_only:
         questions += updater_questions(draft.app, draft.observed)
     questions += outside_file_questions(draft.app)

@@ -40,6 +40,7 @@ from formation.core.model.ingress import publication_note
 from formation.core.model.vm_networks import Aliases, Association, Network, network_key
 from formation.core.model.workload.member import AppMember
 from formation.core.model.workload.trial import TRIAL_TIMEOUT_S_MAX
+from formation.core.own_names import own_name
 from formation.core.spec import Desired, VmPhase, definition_of
 
 # A point can fail because its guest is just ending or restarting.
@@ -61,10 +62,12 @@ def check_is_newest(session: AppSession, number: int, *, is_removal: bool = Fals
     app = get_app(session.api, session.owner, name)
     newest, outcome = (app.releases[-1].number, app.releases[-1].outcome) if app else (0, Outcome.REMOVED)
     if newest > number or (newest < number and app is not None):
-        message = f"release {newest} of {name} was started elsewhere and has taken over, so this command stopped"
+        message = f"release {newest} of {own_name(name)} was started elsewhere and has taken over, so this command stopped"
         raise SupersededError(message, hint=f"formation app history {name}")
     if outcome is Outcome.REMOVED and not is_removal:
-        raise SupersededError(f"{name} was taken down meanwhile, so this command stopped", hint=f"formation app history {name}")
+        raise SupersededError(
+            f"{own_name(name)} was taken down meanwhile, so this command stopped", hint=f"formation app history {name}"
+        )
 
 
 @dataclass(eq=False)
@@ -152,7 +155,7 @@ class Deployer:
     def _check_not_failing(self, service: str) -> None:
         for vm in self._members(service):
             if vm.is_current and vm.is_failing:
-                raise ServiceError(f"{vm.spec.name} has a problem: {vm.reason}")
+                raise ServiceError(f"{own_name(vm.spec.name)} has a problem: {vm.reason}")
 
     def _has_booted(self, service: str) -> bool:
         return any(vm.has_booted for vm in self._members(service))
@@ -207,12 +210,14 @@ class Deployer:
         session = self.session
         match step:
             case steps.CreateNetwork():
-                self._do(f"created network {step.name}", lambda: self.session.put(network_key(step.name), b""))
+                self._do(
+                    f"created network {session.own_network(step.name)}", lambda: self.session.put(network_key(step.name), b"")
+                )
             case steps.RemoveNetwork():
                 self._remove_network(step.name)
             case steps.CreateVolume():
                 event = VolumeCreated(name=step.name, size_gib=step.size_gib, is_growing=step.is_growing or UNSET)
-                self._do(f"created volume {step.name}", lambda: session.submit(event, session.owner))
+                self._do(f"created volume {session.own_volume(step.name)}", lambda: session.submit(event, session.owner))
             case steps.CreateVm():
                 self._create(step)
             case steps.ChangeVm():
@@ -262,7 +267,7 @@ class Deployer:
     def _vm(self, name: str) -> ObservedVm:
         vm = self._waiter.vms.get(name)
         if vm is None or vm.spec.app is None or vm.spec.app.app != self.session.name:
-            raise NotFoundError(f"{name} was deleted meanwhile", hint="run the command again")
+            raise NotFoundError(f"{own_name(name)} was deleted meanwhile", hint="run the command again")
         return vm
 
     def _desire(self, vm: ObservedVm, desired: Desired, *, is_restart: bool = False) -> None:
@@ -308,14 +313,16 @@ class Deployer:
         deadline_s = time.monotonic() + RELEASE_TIMEOUT_S
         # After the deadline, the node's rejection names the cause.
         while time.monotonic() < deadline_s and self._is_being_released(name):
-            yield f"the release of volume {name}"
+            yield f"the release of volume {self.session.own_volume(name)}"
         self.session.submit(VolumeAttached(volume=step.volume), self._vm(step.name).record.vm_id)
 
     def _adopt(self, step: steps.AdoptVolumes) -> Wait:
         vm = self._waiter.vms.get(step.name)
         if vm is None or vm.record.vm_id != step.vm_id or vm.record.status.has is None:
-            raise ConflictError(f"{step.name} has changed, or has not got its disks yet", hint="run the command again")
-        with self.report.task("", f"took over the volumes of {step.name}"):
+            raise ConflictError(
+                f"{own_name(step.name)} has changed, or has not got its disks yet", hint="run the command again"
+            )
+        with self.report.task("", f"took over the volumes of {own_name(step.name)}"):
             for name in sorted({volume.name for volume in vm.spec.volumes} - {*vm.spec.named_volumes, *step.duplicates}):
                 self.session.submit(VolumeKept(name=name), step.vm_id)
             if not vm.has_ended and vm.spec.desired is not Desired.STOPPED:
@@ -332,7 +339,9 @@ class Deployer:
         is_required = step.is_required and self.needs_backups
         if not is_required and vm.record.status.copy.activity == RESTORING:
             # The point would wait for the whole transfer, and its services may be down meanwhile.
-            self.report("warning", service_of(vm.spec), f"{step.name} is not backed up, because its data is still arriving")
+            self.report(
+                "warning", service_of(vm.spec), f"{own_name(step.name)} is not backed up, because its data is still arriving"
+            )
             return
         for attempts_left in reversed(range(POINT_ATTEMPT_COUNT if is_required else 1)):
             try:
@@ -341,7 +350,7 @@ class Deployer:
                 self.backed_up.add(step.name)
                 return
             except FormationError as exc:
-                message = f"the backup of {step.name} failed: {exc.message}"
+                message = f"the backup of {own_name(step.name)} failed: {exc.message}"
                 if not is_required:
                     self.report("warning", service_of(vm.spec), f"{message}; its copies may lack its last writes")
                 elif attempts_left:
@@ -360,7 +369,7 @@ class Deployer:
             if any(each["target"] == vm.record.vm_id for each in network.get("aliases", ())):
                 self.session.put(Aliases(Network(self.session.owner, network["name"]), vm.record.vm_id).key, None)
         self.session.submit(VmDeleted(keeps_volumes=bool(vm.spec.runs_in) or UNSET), vm.record.vm_id)
-        self.report("done", service_of(vm.spec), f"deleted {name}", since_s=started_s)
+        self.report("done", service_of(vm.spec), f"deleted {own_name(name)}", since_s=started_s)
 
     def _remove_network(self, name: str) -> None:
         found = next((row for row in self.session.networks() if row["name"] == name), None)
@@ -368,12 +377,12 @@ class Deployer:
             return
         if found["vms"] or found["devices"]:
             user = (*found["vms"], *found["devices"])[0]["name"]
-            self.report("note", "", f"network {name} stays, because {user} is in it")
+            self.report("note", "", f"network {self.session.own_network(name)} stays, because {own_name(user)} is in it")
             return
         own = Network(self.session.owner, name)
         joined = (each for each in found["associations"] if each["is_wanted"])
         keys = [Association(own, Network(each["account"], each["name"])).key for each in joined]
         keys += [Aliases(own, each["target"]).key for each in found.get("aliases", ())]
-        with self.report.task("", f"deleted network {name}"):
+        with self.report.task("", f"deleted network {self.session.own_network(name)}"):
             for key in (*keys, *(rule["key"] for rule in found["rules"]), network_key(name)):
                 self.session.put(key, None)

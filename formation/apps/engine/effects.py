@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from formation.core.app import BindMount
+from formation.core.own_names import own_name
 
 
 class Effects(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -26,7 +27,7 @@ class Effects(msgspec.Struct, kw_only=True, omit_defaults=True):
         for holder, point in self.points.items():
             for vm in sorted(self.containers.get(holder, [holder])):
                 command = f"formation backup restore {vm} {point}"
-                lines.append(f"The data of {vm} was not reverted. To get back what it had before: {command}")
+                lines.append(f"The data of {own_name(vm)} was not reverted. To get back what it had before: {command}")
         if self.restore_options:
             command = f"formation app restore {app} {self.restore_options}"
             lines.append(f"The data of {app} was not reverted. To get back what it had before: {command}")

@@ -7,6 +7,7 @@ import time
 from formation.api.apps import GET_GATE
 from formation.apps.engine.session import AppSession
 from formation.core.errors import ConflictError, UnavailableError
+from formation.core.own_names import own_name
 
 # A node confirms within a second, unless it is restarting.
 TIMEOUT_S = 60.0
@@ -30,7 +31,7 @@ def await_open_gate(session: AppSession, *, timeout_s: float = TIMEOUT_S) -> Non
 
 def _await_gate(session: AppSession, *, is_closed: bool, timeout_s: float) -> None:
     deadline_s = time.monotonic() + timeout_s
-    failure = f"cannot {'stop' if is_closed else 'resume'} the traffic of {session.name}"
+    failure = f"cannot {'stop' if is_closed else 'resume'} the traffic of {own_name(session.name)}"
     while True:
         gate = session.api.fetch(GET_GATE, session.name, query={"owner": session.owner})
         if gate["is_closed"] != is_closed:

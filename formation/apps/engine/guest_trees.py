@@ -21,6 +21,7 @@ from formation.core.app import BindMount
 from formation.core.errors import ConflictError
 from formation.core.model.guest_exec import AGENT, BUSYBOX, GUEST_HOME, Program
 from formation.core.model.workload.trial import STABLE_S
+from formation.core.own_names import own_name
 from formation.core.spec import Desired, VmPhase
 from formation.core.spec.mounts import mounted_at
 from formation.core.units import format_count, format_size
@@ -114,8 +115,9 @@ class DataSteps:
             is_ready = vm.is_current and maintenance.runs_commands(vm.record)
             if is_ready and not run_program(session.api, vm_id, check, permit=session.permit("vm.exec", vm_id)).status:
                 return
-            yield f"{name} to mount volume {volume}"
-        raise self._waiter.failure(vm, f"did not mount volume {volume}: {vm.record.status.rest or vm.reason or vm.phase}")
+            yield f"{own_name(name)} to mount volume {session.own_volume(volume)}"
+        cause = session.text_about(vm.spec, vm.record.status.rest) or vm.reason or vm.phase
+        raise self._waiter.failure(vm, f"did not mount volume {session.own_volume(volume)}: {cause}")
 
     def _boot_without_service(self, name: str) -> Wait:
         vm = self._vm(name)
@@ -125,7 +127,7 @@ class DataSteps:
         event = maintenance.open_event(vm.record)
         self._session.submit(event, vm.record.vm_id)
         while True:
-            yield f"{name} to boot without its service" + (f" ({vm.reason})" if vm.reason else "")
+            yield f"{own_name(name)} to boot without its service" + (f" ({vm.reason})" if vm.reason else "")
             vm = self._vm(name)
             if vm.spec.generation >= event.generation:
                 if maintenance.is_open(vm.record):
@@ -137,7 +139,7 @@ class DataSteps:
 
     def _vm(self, name: str) -> ObservedVm:
         if (vm := self._waiter.vms.get(name)) is None:
-            raise ServiceError(f"{name} was deleted meanwhile", hint="run the command again")
+            raise ServiceError(f"{own_name(name)} was deleted meanwhile", hint="run the command again")
         return vm
 
     @contextmanager

@@ -1,68 +1,47 @@
-"""Finds what the owner calls the volumes and host folders of apps, for `compose.own_names`."""
+"""Reads what the owner calls an app's volumes, for `core.own_names`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
-from formation.apps.engine.records import list_apps
-from formation.apps.planning.contents import services_of
-from formation.backup.folders.choice import path_of
-from formation.compose.names import anonymous_volume_name
-from formation.compose.own_names import Origins, ending_in_clones
-from formation.core.app import AppRecord, ServiceRelease, is_clone, volume_paths
-from formation.core.model.workload.clone import clone_volume_name
-from formation.core.model.workload.docker_names import ProjectNames
-from formation.core.share import is_folder
-from formation.core.spec.mirrors import MIRROR_ORIGIN, mirror_name, uses_folders
+from formation.apps.engine.records import get_app
+from formation.apps.planning.contents import services_of, specs_of, volumes_of
+from formation.apps.planning.origins import origins_of_app, text_about
+from formation.client.vms.condition import app_of
+from formation.client.vms.networks import read_docker_names
+from formation.core.app import AppRecord, cloned_app, is_clone
+from formation.core.errors import FormationError
+from formation.core.own_names import Origins, is_generated_volume
 
 if TYPE_CHECKING:
+    from formation.api.vms import ShownVm
     from formation.client.node import Client
 
 
-def origins_of_services(app: str, services: Iterable[ServiceRelease], names: ProjectNames | None = None) -> Origins:
-    """Return the origins of what these services mount. Only `names` has the keys of the Compose file's named volumes."""
-    origins: dict[str, str] = {}
-    cloned: set[str] = set()
-    sources: dict[str, dict[str, None]] = {}
-    has_folders = False
-    for service in services:
-        if service.spec.is_app_vm:
-            continue
-        has_folders |= uses_folders(service.spec)
-        cloned.update(volume_paths(service.spec), service.spec.networks)
-        for name, path in volume_paths(service.spec).items():
-            if name == anonymous_volume_name(app, service.name, path):
-                origins[name] = f"{service.name}:{path}"
-        for mount in service.bind_mounts or ():
-            if mount.volume:
-                # One volume has all single files of a service.
-                sources.setdefault(mount.volume, {})[mount.source] = None
-        origins |= {share.name: path_of(service, share) for share in service.spec.shares if is_folder(share)}
-    origins |= {name: " + ".join(paths) for name, paths in sources.items()}
-    if has_folders:
-        origins[mirror_name(app)] = MIRROR_ORIGIN
-        cloned.add(mirror_name(app))
-    if names:
-        origins |= names.volumes
-    # The names of a clone's networks end as those of its volumes do.
-    return origins | {ending_in_clones(clone_volume_name(app, name)): origins.get(name, name) for name in cloned}
-
-
-def origins_of_app(app: AppRecord | None, names: ProjectNames | None = None) -> Origins:
-    """Return the origins in all of an app's releases. Those of a clone are among its original's."""
-    if app is None or is_clone(app):
+def read_origins(api: Client, app: AppRecord | None) -> Origins:
+    """Return an app's origins with the keys of its named volumes. Those of a clone are its original's."""
+    if app is not None and is_clone(app):
+        app = get_app(api, app.owner, cloned_app(app))
+    if app is None:
         return {}
-    return origins_of_services(app.name, services_of(app.releases), names)
+    if not any(map(is_generated_volume, volumes_of(specs_of(services_of(app.releases))))):
+        return origins_of_app(app)
+    return origins_of_app(app, read_docker_names(api, app.owner)[1].get(app.name))
 
 
-def read_origins(api: Client, owner: str) -> Origins:
-    """Return the origins in all of an account's apps."""
-    from formation.client.vms.networks import read_docker_names
+def origins_of_vm(api: Client, vm: ShownVm) -> Origins:
+    """Return the origins of a VM's app, or none if they cannot be read. The message that needs them matters more."""
+    with suppress(FormationError):
+        if app_of(vm):
+            return read_origins(api, get_app(api, vm["owner"], app_of(vm)))
+    return {}
 
-    apps = list_apps(api, owner)
-    names = read_docker_names(api, owner)[1] if apps else {}
-    origins: dict[str, str] = {}
-    for app in apps:
-        origins.update(origins_of_app(app, names.get(app.name)))
-    return origins
+
+def reported_text(api: Client, vm: ShownVm, text: str) -> str:
+    """Put the owner's names into a text from a VM's status or events, which its node has written with stored names."""
+    volumes = (*(each["name"] for each in vm["spec"]["volumes"]), *vm["spec"].get("named_volumes", ()))
+    shares = [each["name"] for each in vm["spec"].get("shares", ())]
+    vms = (vm["spec"]["name"], vm["spec"].get("runs_in") or vm["spec"]["name"])
+    return text_about(text, (), partial(origins_of_vm, api, vm), vms=vms, volumes=volumes, shares=shares)

@@ -29,6 +29,7 @@ from formation.apps.planning.steps import (
 )
 from formation.core.model.restriction import permits
 from formation.core.model.workload.sizing import MILLIS_PER_CPU
+from formation.core.own_names import own_name
 from formation.core.share import NODE_ID_LABEL, is_folder, lacking_share, offer_command
 from formation.core.spec import LOCAL_MESH_LABELS, PUBLISH_COUNT_MAX, Cordon, PortMap, VmSpec
 from formation.core.spec.architectures import suits
@@ -135,7 +136,7 @@ def _withdrawn_folders(owner: str, plan: Plan, observed: Observed, pending: Coll
                 continue
             if lacking := lacking_share((share,), labels, owner=owner):
                 command = offer_command("PATH", owner, is_read_only=share.is_read_only)
-                message = f"{labels.get('node', 'its node')} offers {spec.name} no {lacking}"
+                message = f"{labels.get('node', 'its node')} offers {own_name(spec.name)} no {lacking}"
                 yield Problem(message, f"have its operator run this there: {command}")
 
 
@@ -215,13 +216,15 @@ def _check_growth(plan: Plan, observed: Observed, free: dict[str, Amounts]) -> I
         before, after = amounts_of(vm.spec), amounts_of(spec)
         needs = (max(0, after[0] - before[0]), max(0, after[1] - before[1]), 0)
         if why := shortage(needs, free[vm.node_id]):
-            yield Problem(f"{spec.name} cannot grow on {vm.node}: it needs another {why}", f"move it first: {move}")
+            yield Problem(f"{own_name(spec.name)} cannot grow on {vm.node}: it needs another {why}", f"move it first: {move}")
         else:
             free[vm.node_id] = total_of((free[vm.node_id], (-needs[0], -needs[1], 0)))
         for other in observed.vms.values():
             ports = fixed_ports(spec) & fixed_ports(other.spec)
             if ports and other.node_id == vm.node_id and other not in members:
-                message = f"{other.spec.name} already has port {min(ports)} on {vm.node}, which {spec.name} needs"
+                message = (
+                    f"{own_name(other.spec.name)} already has port {min(ports)} on {vm.node}, which {own_name(spec.name)} needs"
+                )
                 yield Problem(message, f"choose another port, or move the VM first: {move}")
 
 

@@ -22,6 +22,7 @@ from formation.client.copies.resolver import Resolver
 from formation.core.app import Outcome
 from formation.core.errors import FormationError, NotFoundError
 from formation.core.event import PointNamed
+from formation.core.own_names import own_name
 
 if TYPE_CHECKING:
     from formation.client.backups.files import OnProgress
@@ -51,7 +52,7 @@ class ReleaseBackups:
         vm_id = vm.record.vm_id
         started_s = time.monotonic()
         name = ""
-        done = f"backed up {vm.spec.name}"
+        done = f"backed up {own_name(vm.spec.name)}"
         # A repair has the number of the release that it restores, whose point must stay.
         if is_kept and self.number not in self._named_points(vm_id, POINT_PREFIX):
             name = self._name(vm_id, self._point_to_keep(vm), POINT_PREFIX)
@@ -117,7 +118,9 @@ class ReleaseBackups:
                 raise
             numbers = self._take(vm, [])
             companions = {}
-            self.report("warning", service_of(vm.spec), f"{vm.spec.name} is saved without the other services: {exc.message}")
+            self.report(
+                "warning", service_of(vm.spec), f"{own_name(vm.spec.name)} is saved without the other services: {exc.message}"
+            )
         self._companions = companions
         return numbers[vm_id]
 
@@ -138,7 +141,7 @@ class ReleaseBackups:
 
         def tick(*_: object) -> None:
             self.beat()
-            self.report("waiting", "", f"the backup of {subject}", since_s=started_s)
+            self.report("waiting", "", f"the backup of {own_name(subject)}", since_s=started_s)
 
         return tick
 

@@ -12,6 +12,7 @@ from formation.apps.engine.session import AppSession
 from formation.apps.engine.turn import Turn
 from formation.apps.planning.lifecycle import plan_service_removal
 from formation.apps.planning.observed import Observed
+from formation.apps.planning.origins import describe_loss
 from formation.apps.planning.planner import plan_removal
 from formation.apps.planning.steps import Plan
 from formation.client.volumes import Volumes
@@ -49,26 +50,26 @@ def take_down(
     observed = session.observe()
     deployer.check_is_newest()
     if request.services is not None:
-        deployer.apply(_confirmed(plan_service_removal(observed, request.services), request))
+        deployer.apply(_confirmed(plan_service_removal(observed, request.services), request, observed))
     else:
         mark_removed(session, observed)
         # The second pass finds a VM that an older client's `up` was just creating.
         for _ in range(2):
-            deployer.apply(_confirmed(plan_removal(session.observe()), request))
+            deployer.apply(_confirmed(plan_removal(session.observe()), request, observed))
         session.put(release_key(session.name), None)
     for name in request.deleted_volumes:
         if name not in observed.volumes:
             continue
         deployer.check_is_newest()
-        with report.task("", f"deleted volume {name}"):
+        with report.task("", f"deleted volume {session.own_volume(name)}"):
             Volumes(session.api, lambda: session.signer).remove(name)
     if request.forgets_history and observed.app is not None:
         session.submit(AppRemoved(name=session.name, after=request.number), session.owner)
 
 
-def _confirmed(plan: Plan, request: RemovalRequest) -> Plan:
+def _confirmed(plan: Plan, request: RemovalRequest, observed: Observed) -> Plan:
     if unseen := set(plan.losses) - set(request.losses):
-        raise ConflictError(f"this would now also delete {min(unseen)}", hint="run the command again")
+        raise ConflictError(f"this would now also delete {describe_loss(min(unseen), observed)}", hint="run the command again")
     return plan
 
 

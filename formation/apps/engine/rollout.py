@@ -23,6 +23,7 @@ from formation.apps.engine.session import AppSession
 from formation.apps.engine.turn import TRANSIENT_ERRORS, Lingering, Turn
 from formation.apps.engine.waiting import LateError, ServiceError
 from formation.apps.planning.observed import Observed, service_of
+from formation.apps.planning.origins import describe_loss
 from formation.apps.planning.planner import plan_release
 from formation.apps.planning.service_planner import lost_with
 from formation.apps.planning.steps import AwaitVm, DeleteVm, Plan, RedefineVm, SendData, StartVm, Step, TakePoint, Target
@@ -33,6 +34,7 @@ from formation.core.app import REASON_LENGTH_MAX, AppRelease, Outcome
 from formation.core.errors import ConflictError, FormationError, NotFoundError, error_from_code
 from formation.core.event.apps import AppConcluded
 from formation.core.model.workload.runs import RunOutcome
+from formation.core.own_names import own_name
 from formation.core.workflows.journal import Journal
 
 # Lets the last step of a command that was superseded take effect.
@@ -113,7 +115,7 @@ class Rollout:
             abandon(session)
             raise
         except TRANSIENT_ERRORS as exc:
-            message = f"release {request.number} of {session.name} is unfinished: {exc.message}"
+            message = f"release {request.number} of {own_name(session.name)} is unfinished: {exc.message}"
             goes_on = self._turn.is_durable and not self._missing_files()
             resume = "it goes on as soon as it can" if goes_on else "run the command again to resume"
             raise type(exc)(message, hint=f"{resume}; {exc.hint}".removesuffix("; ")) from exc
@@ -235,7 +237,9 @@ class Rollout:
         if plan.problems:
             raise ConflictError(plan.problems[0].message, hint=plan.problems[0].hint)
         if unseen := set(plan.losses).difference(self._request.confirmed_losses):
-            raise ConflictError(f"the plan would now also delete {min(unseen)}", hint="run the command again")
+            raise ConflictError(
+                f"the plan would now also delete {describe_loss(min(unseen), observed)}", hint="run the command again"
+            )
         return plan
 
     def _fail(self, error: FormationError, failure: _Failure) -> FormationError | Lingering:

@@ -17,9 +17,11 @@ from formation.api.network import LIST_NETWORKS, ShownNetwork
 from formation.api.node import LIST_NODES, ShownNode
 from formation.api.vms import LIST_VMS, ShownVm
 from formation.api.volumes import LIST_VOLUMES, ShownVolume, holder_id
+from formation.apps.engine.origins import read_origins
 from formation.apps.engine.records import get_app
 from formation.apps.engine.urls import node_ports
 from formation.apps.planning.observed import Observed, ObservedRoute, ObservedVm, ObservedVolume
+from formation.apps.planning.origins import text_about
 from formation.client.images.platforms import labels_of
 from formation.client.intents import Account, sign_permit
 from formation.client.keystore import Signer
@@ -30,10 +32,12 @@ from formation.client.vms.networks import read_docker_names
 from formation.client.volumes import TRANSFER_NAME
 from formation.compose.definition import AppDefinition
 from formation.compose.network_table import NetworkTable
-from formation.core.errors import NotFoundError
+from formation.core.app import volume_paths
+from formation.core.errors import FormationError, NotFoundError
 from formation.core.model.ingress import publication_in
 from formation.core.model.workload.runs import has_completed
-from formation.core.spec import VmPhase, VmRecord
+from formation.core.own_names import is_generated_volume, own_volume
+from formation.core.spec import VmPhase, VmRecord, VmSpec
 from formation.releases import Capability
 
 
@@ -44,6 +48,7 @@ class AppSession(Account):
         signer = find_signer()
         super().__init__(api, lambda: signer)
         self.name, self.owner = name, signer.account_id
+        self._origins: dict[str, str] = {}
 
     def observe(self, files: AppDefinition | None = None) -> Observed:
         """Read everything that the planner needs. `files` identify the paths that were sealed to a former key."""
@@ -53,6 +58,9 @@ class AppSession(Account):
         ports = node_ports(self.api)
         table, projects = read_docker_names(self.api, self.owner) if files else (NetworkTable(), {})
         routes = {row["key"]: self._route_of(row) for row in claims}
+        self._origins |= read_origins(self.api, app)
+        if files and files.project_names:
+            self._origins |= files.project_names.volumes
         return Observed(
             name=self.name,
             app=None if app is None else open_app(app, self.signer.key, files),
@@ -67,7 +75,27 @@ class AppSession(Account):
             nodes_without_sizing=tuple(nodes_older_than(Capability.SIZING.since, nodes)),
             nodes_without_app_vms=tuple(nodes_older_than(Capability.APP_VMS.since, nodes)),
             are_ports_routed=ports["is_routing"],
+            origins=dict(self._origins),
         )
+
+    def own_volume(self, name: str) -> str:
+        """Return what the owner calls one of the app's volumes, which may be newer than the last observation."""
+        if not is_generated_volume(name):
+            return name
+        if name not in self._origins:
+            # The message that needs the name matters more.
+            with suppress(FormationError):
+                self._origins |= read_origins(self.api, get_app(self.api, self.owner, self.name))
+            self._origins[name] = own_volume(name, self._origins)
+        return self._origins[name]
+
+    def text_about(self, spec: VmSpec, text: str) -> str:
+        """Put the owner's names into a text from the status of one of the app's VMs."""
+        return text_about(text, (spec,), lambda: {name: self.own_volume(name) for name in volume_paths(spec)})
+
+    def own_network(self, name: str) -> str:
+        """Return the name of a network, or in a clone that of the original's. A clone names it as it does a volume."""
+        return self.own_volume(name)
 
     def _observed_volumes(self) -> dict[str, ObservedVolume]:
         return {row["name"]: _volume_of({**row, "is_imported": self._is_imported(row)}) for row in self.volumes()}

@@ -21,6 +21,7 @@ from formation.client.vms.waiting import last_lines, read_log_tail
 from formation.core.errors import FormationError
 from formation.core.model.copies import RESTORING
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_fetching, reports_refused_mount
+from formation.core.own_names import own_name
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.units import MIB, format_duration, format_size
 
@@ -135,7 +136,7 @@ class Waiter:
         vm = yield from self._settled(spec, port_wait_s, is_patient=is_patient and not spec.stands_in_for)
         if vm.has_completed:
             when = "".join(f" {run.reason}" for run in vm.record.status.job.runs[-1:] if not run.node_id)
-            self._report("done", service, f"{spec.name} ended with status 0{when}", since_s=started_s)
+            self._report("done", service, f"{own_name(spec.name)} ended with status 0{when}", since_s=started_s)
         elif not vm.is_standby:
             if vm.is_serving and (must_serve or spec.publish):
                 yield from self.routed(vm)
@@ -144,10 +145,10 @@ class Waiter:
             if spec.guest and any(mount.volume for mount in spec.guest.copied):
                 for line in unapplied_edits(self._session.api, self._session.signer, vm.record.vm_id):
                     self._report("warning", service, line)
-            if spec.is_app_vm and (rest := vm.record.status.rest):
+            if spec.is_app_vm and (rest := self._session.text_about(spec, vm.record.status.rest)):
                 self._report("warning", service, f"{rest}; to restart all services: formation vm restart {spec.name}")
             role = "the stand-in " if spec.stands_in_for else ""
-            self._report("done", service, f"{role}{spec.name} runs on {vm.node}", since_s=started_s)
+            self._report("done", service, f"{role}{own_name(spec.name)} runs on {vm.node}", since_s=started_s)
 
     def _settled(self, spec: VmSpec, port_wait_s: float, *, is_patient: bool) -> Generator[str, None, ObservedVm]:
         """Wait until a VM has completed, is on standby, or has been up for a moment and serves or has had time to."""
@@ -184,7 +185,7 @@ class Waiter:
                 what = "has not finished" if spec.job else "is not ready"
                 raise self.failure(vm, f"{what} after {format_duration(limit_s)}: {_state_of(vm)}", is_late=True)
             data = f"; its data: {progress_text(self._data)}" if self._data else ""
-            yield f"{spec.name} ({_state_of(vm)}{data})"
+            yield f"{own_name(spec.name)} ({_state_of(vm)}{data})"
 
     def replicas(self, spec: VmSpec, *, is_patient: bool) -> Wait:
         """Wait until the minimum number of replicas run. A standby replica replaces one that fails."""
@@ -217,8 +218,8 @@ class Waiter:
             grace_s = vm.spec.process.stop_timeout_s or 0 if vm.spec.process else 0
             limit_s = START_TIMEOUT_S + grace_s if self._timeout_s is None else self._timeout_s
             if vm.phase is VmPhase.UNKNOWN or time.monotonic() - started_s > limit_s:
-                return self._report("warning", service_of(vm.spec), f"{name} has not stopped yet: {_state_of(vm)}")
-            yield f"{name} to stop"
+                return self._report("warning", service_of(vm.spec), f"{own_name(name)} has not stopped yet: {_state_of(vm)}")
+            yield f"{own_name(name)} to stop"
         return None
 
     def route(self, target: str) -> Wait:
@@ -240,22 +241,24 @@ class Waiter:
         while behind := self._session.api.fetch(GET_ROUTING, vm.record.vm_id)["pending"]:
             if time.monotonic() > deadline_s:
                 return self._report(
-                    "warning", service_of(vm.spec), f"{', '.join(behind)} sent no traffic to {vm.spec.name} yet"
+                    "warning", service_of(vm.spec), f"{', '.join(behind)} sent no traffic to {own_name(vm.spec.name)} yet"
                 )
-            yield f"{', '.join(behind)} to route to {vm.spec.name}"
+            yield f"{', '.join(behind)} to route to {own_name(vm.spec.name)}"
         return None
 
     def _checked(self, spec: VmSpec) -> ObservedVm:
         """Return a VM unless it can no longer become ready with this definition."""
         if (vm := self.vms.get(spec.name)) is None:
-            raise ServiceError(f"{spec.name} was deleted while it started", hint="run the command again")
+            raise ServiceError(f"{own_name(spec.name)} was deleted while it started", hint="run the command again")
         if (revert := vm.spec.reverted) is not None and (spec.name in self.redefined or definition_changes(vm.spec, spec)):
             lines = _lines_of(reverted_log(self._session.api, vm.record, self._session.signer))
             raise self._error(vm, spec, f"did not become healthy: {revert.reason}", lines)
         if definition_changes(vm.spec, spec):
-            raise ServiceError(f"{spec.name} was changed by someone else while it started", hint="run the command again")
+            raise ServiceError(
+                f"{own_name(spec.name)} was changed by someone else while it started", hint="run the command again"
+            )
         if vm.spec.desired is not Desired.RUNNING:
-            raise ServiceError(f"{spec.name} was {vm.spec.desired} while it started", hint="run the command again")
+            raise ServiceError(f"{own_name(spec.name)} was {vm.spec.desired} while it started", hint="run the command again")
         is_scheduled = spec.job is not None and bool(spec.job.schedule)
         if vm.has_ended and not (vm.has_completed or vm.is_on_trial or is_scheduled or vm.is_standby):
             # The reason is only shortened, so that the message names the status once.
@@ -281,7 +284,9 @@ class Waiter:
             hint = "if it only needs more time, raise --wait-timeout"
         elif spec.stands_in_for and vm.node_id:
             hint = "only its stand-in ran the new version; correct the cause, and run the command again"
-        subject = f"{'job' if spec.job else 'service'} {service_of(spec)}" + (f" ({spec.name})" if spec.scaling else "")
+        subject = f"{'job' if spec.job else 'service'} {service_of(spec)}" + (
+            f" ({own_name(spec.name)})" if spec.scaling else ""
+        )
         kind = LateError if is_late else ServiceError
         return kind("\n".join([f"{subject} {what}", *(["Its log ends with:", *lines] if lines else [])]), hint=hint)
 

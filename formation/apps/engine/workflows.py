@@ -22,6 +22,7 @@ from formation.core.errors import STATE_REFUSALS, ConflictError, FormationError,
 from formation.core.event import event_body
 from formation.core.event.workflows import WorkflowEnded, WorkflowSaved, WorkflowStarted
 from formation.core.model.workload.workflow import REQUEST_SIZE_MAX_BYTES, Scope, Workflow, change_name, update_name
+from formation.core.own_names import own_name
 from formation.core.spec import VmSpec
 from formation.core.workflows.journal import pack, unpack
 
@@ -95,7 +96,9 @@ def carry_out(
     )
     if here is None or len(packed) > REQUEST_SIZE_MAX_BYTES or len(event_body(event)) > EVENT_SIZE_MAX_BYTES:
         if here is not None:
-            report("warning", "", f"{session.name} is too large for a node to take over, so keep this command running")
+            report(
+                "warning", "", f"{own_name(session.name)} is too large for a node to take over, so keep this command running"
+            )
         return _plain(handler(Turn(session, report, packed)))
     await_update(session, report)
     try:
@@ -214,7 +217,7 @@ def follow(session: AppSession, report: Reporter, workflow: Workflow | WorkflowS
         if state == "done":
             return progress.get("result")
         if state == "cancelled":
-            message = f"another command has interrupted or replaced this change of {session.name}"
+            message = f"another command has interrupted or replaced this change of {own_name(session.name)}"
             raise CancelledError(message, hint=f"formation app history {session.name}")
         # The time in which the node did not respond is no stall. After a restart, it needs a moment to find its quorum.
         stalled_s = math.inf if state == "running" else min(stalled_s, time.monotonic())

@@ -32,6 +32,7 @@ from formation.client.trees.local import denied_error
 from formation.compose.definition import AppDefinition
 from formation.compose.mapping.host_paths import Content, content_of, is_system_path, resolved
 from formation.core.errors import ConflictError, NotFoundError, UsageError
+from formation.core.own_names import Origins, own_volume, own_volumes
 from formation.core.units import GIB, format_count, format_names, format_size
 
 _WITHOUT_FILES = (Content.ABSENT, Content.EMPTY)
@@ -115,17 +116,20 @@ def _with_move(move: Move, plan: AppPlan) -> AppPlan:
     foreign = with_data - {*observed.own_volumes, *moved_before}
     skipped = [each for each in copies if each.destination in foreign]
     for copy in skipped:
-        findings.questions.append(f"{copy.label} would not be copied, because the volume {copy.destination} has data already")
+        findings.questions.append(
+            f"{copy.label} would not be copied, "
+            f"because the volume {own_volume(copy.destination, plan.origins)} has data already"
+        )
     copies = [each for each in copies if each.destination not in foreign]
     sent = _bind_mount_volumes(plan) - foreign
     filled = sorted({each.destination for each in copies} | sent)
     resumed = resumable_volumes(move.record, inventory, observed)
     if outdated := sorted(with_data.intersection(filled) - resumed):
-        names = format_names(outdated, count_max=NAMED_COUNT_MAX)
+        names = format_names((own_volume(name, plan.origins) for name in outdated), count_max=NAMED_COUNT_MAX)
         findings.questions.append(f"Docker's data would replace what is in {names} now, which stays in formation disk list")
     _check_paths(app, inventory, findings)
     findings.problems += (*_unreadable_files(plan), *_unfit_volumes(move, plan, copies, resumed))
-    _describe(inventory, copies, findings)
+    _describe(inventory, copies, findings, plan.origins)
     move = replace(move, copies=copies, filled=filled, outdated=outdated)
     return replace(_with_findings(plan, findings), docker_move=move)
 
@@ -147,11 +151,11 @@ def _with_findings(plan: AppPlan, findings: Findings) -> AppPlan:
     return replace(plan.with_fallback(None), questions=questions)
 
 
-def _describe(inventory: Inventory, copies: Sequence[VolumeCopy], findings: Findings) -> None:
+def _describe(inventory: Inventory, copies: Sequence[VolumeCopy], findings: Findings, origins: Origins) -> None:
     for copy in copies:
         size_bytes = None if copy.subpath else inventory.sizes_bytes.get(copy.source)
         size = "" if size_bytes is None else f" ({format_size(size_bytes)})"
-        findings.notes.append(f"Docker's volume {copy.label}{size} is copied to {copy.destination}")
+        findings.notes.append(f"Docker's volume {copy.label}{size} is copied to {own_volumes([copy.destination], origins)}")
     if lasting := [each.name for each in inventory.containers if has_lasting_restart(each.restart)]:
         names = format_names(lasting, count_max=NAMED_COUNT_MAX)
         findings.notes.append(f"the restart policy of {names} changes in Docker, so that a reboot starts nothing there")
@@ -232,10 +236,13 @@ def _unfit_volumes(move: Move, plan: AppPlan, copies: Sequence[VolumeCopy], resu
     for service in plan.target.services:
         for volume in service.spec.volumes:
             if not volume.is_growing and sizes.get(volume.name, 0) > volume.size_gib * GIB:
-                message = f"{format_size(sizes[volume.name])} does not fit into the volume {volume.name}"
+                message = (
+                    f"{format_size(sizes[volume.name])} does not fit into the volume {own_volume(volume.name, plan.origins)}"
+                )
                 yield Problem(message, "raise or remove its size in x-formation")
             if volume.is_read_only and volume.name in imported and not service.spec.is_app_vm:
-                message = f"cannot fill the volume {volume.name}, which the VM of {service.name} mounts read-only"
+                shown = own_volume(volume.name, plan.origins)
+                message = f"cannot fill the volume {shown}, which the VM of {service.name} mounts read-only"
                 yield Problem(message, "remove `:ro` until the app has moved")
         needed_bytes = sum(sizes.get(volume.name, 0) for volume in service.spec.volumes if volume.name not in resumed)
         if (node := max(plan.release.placement.get(service.spec.name, ()), key=free.__getitem__, default=None)) is None:

@@ -12,6 +12,7 @@ from formation.apps.planning.changes import fixed_ports
 from formation.apps.planning.observed import service_of
 from formation.apps.planning.steps import Problem
 from formation.core.model.workload.sizing import format_cpus
+from formation.core.own_names import own_name
 from formation.core.spec import VmSpec, cpu_millis_of
 from formation.core.units import GIB, MIB, format_size
 
@@ -77,7 +78,7 @@ def estimate(candidates: Sequence[Candidate], free: Mapping[str, Amounts]) -> Es
     for each in sorted(lasting, key=lambda each: (len(each.nodes), -each.needs[1])):
         found.nodes[each.spec.name] = cluster.fitting(each)
         if not cluster.take(each) and not found.problems:
-            found.doubts.append(f"{each.spec.name} may not fit beside the app's other VMs")
+            found.doubts.append(f"{own_name(each.spec.name)} may not fit beside the app's other VMs")
     stand_ins = [each for each in candidates if each.spec.stands_in_for]
     found.without_stand_in = {service_of(each.spec) for each in stand_ins if not cluster.fitting(each)}
     found.is_serial = not all(cluster.take(each) for each in stand_ins if service_of(each.spec) not in found.without_stand_in)
@@ -127,7 +128,7 @@ def _exclusive(spec: VmSpec) -> set[str]:
 
 def _names(specs: Sequence[VmSpec]) -> str:
     more = len(specs) - _NAMED_COUNT_MAX
-    return ", ".join(spec.name for spec in specs[:_NAMED_COUNT_MAX]) + (f" and {more} more" if more > 0 else "")
+    return ", ".join(own_name(spec.name) for spec in specs[:_NAMED_COUNT_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
 @dataclass(slots=True)

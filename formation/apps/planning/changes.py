@@ -21,6 +21,7 @@ from formation.core.event import (
 from formation.core.failover import policy_of
 from formation.core.model.copies import CopyPolicy
 from formation.core.model.workload.guest import GuestOptions
+from formation.core.own_names import Origins, own_volume
 from formation.core.share import hides_volume
 from formation.core.spec import PortMap, VmSpec, VolumeSpec, definition_of
 from formation.core.spec.architectures import image_fields, images_of
@@ -74,16 +75,16 @@ def fixed_changes(has: VmSpec, wanted: VmSpec) -> list[str]:
     return fields + [f"the mount at {each.path}" for each in wanted.volumes if hides_volume(has.shares, each.path)]
 
 
-def live_changes(has: VmSpec, wanted: VmSpec) -> Iterator[tuple[str, Event]]:
+def live_changes(has: VmSpec, wanted: VmSpec, origins: Origins) -> Iterator[tuple[str, Event]]:
     """Yield the differences that apply to a running VM, each with its event. Leaving a network is not among them."""
     if not wanted.runs_in:
-        yield from _whole_vm_changes(has, wanted)
+        yield from _whole_vm_changes(has, wanted, origins)
     for name in wanted.networks:
         if name not in has.networks:
             yield f"joins network {name}", NetworkAttached(name=name)
 
 
-def _whole_vm_changes(has: VmSpec, wanted: VmSpec) -> Iterator[tuple[str, Event]]:
+def _whole_vm_changes(has: VmSpec, wanted: VmSpec, origins: Origins) -> Iterator[tuple[str, Event]]:
     policy = policy_of(wanted)
     if (has.next_failover or policy_of(has)) != policy:
         yield f"failover {f'after {policy.failover_s} s' if policy.failover_s else 'off'}", VmFailoverSet(policy=policy)
@@ -103,7 +104,7 @@ def _whole_vm_changes(has: VmSpec, wanted: VmSpec) -> Iterator[tuple[str, Event]
     for volume in wanted.volumes:
         size_gib = sizes.get(volume.name, volume.size_gib)
         if volume.size_gib > size_gib:
-            text = f"volume {volume.name} {size_gib}GiB -> {volume.size_gib}GiB"
+            text = f"volume {own_volume(volume.name, origins)} {size_gib}GiB -> {volume.size_gib}GiB"
             yield text, VolumeGrown(name=volume.name, size_gib=volume.size_gib)
 
 

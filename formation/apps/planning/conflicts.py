@@ -6,9 +6,11 @@ from collections.abc import Collection, Iterator, Sequence
 
 from formation.apps.planning.contents import services_of, specs_of
 from formation.apps.planning.observed import Observed, has_failed, service_of, target_of
+from formation.apps.planning.origins import origins_of_services
 from formation.apps.planning.steps import Problem, Target
 from formation.core.app import Outcome, ServiceRelease
 from formation.core.model.vm_networks import DEFAULT_NETWORK
+from formation.core.own_names import own_name, own_volume
 from formation.core.spec import PortMap, VmSpec
 from formation.core.spec.definition import replicas_of
 from formation.releases import Capability
@@ -111,37 +113,42 @@ def _routes(service: ServiceRelease, observed: Observed) -> Iterator[Problem]:
 
 
 def _volumes(service: ServiceRelease, target: Target, observed: Observed) -> Iterator[Problem]:
+    origins = {**origins_of_services(observed.name, (service,)), **observed.origins}
     own = target.adopted.union(observed.app.volumes if observed.app else ())
     for name in service.spec.named_volumes:
+        shown = own_volume(name, origins)
         volume = observed.volumes.get(name)
         if volume is None:
             if name not in target.volumes:
-                yield Problem(f"the external volume {name} does not exist", f"formation volume create {name} 10GiB")
+                yield Problem(
+                    f"the external volume {shown} does not exist",
+                    f"formation volume create {name} 10GiB",
+                )
             continue
         user = observed.vm_by_id(volume.vm_id)
         is_in_app = user is not None and user in observed.members()
         if name in target.volumes and not (is_in_app or name in own or volume.is_recreated or volume.is_imported):
             yield Problem(
-                f"the volume {name} exists, and this app did not create it",
+                f"the volume {shown} exists, and this app did not create it",
                 f"to use its data, declare it with external: true and name: {name}; otherwise {_RENAME}",
             )
         elif user is not None and not is_in_app and user.spec.app is not None:
             yield Problem(
-                f"the volume {name} is in use by the app {user.spec.app.app}, and two apps cannot mount one volume at once",
+                f"the volume {shown} is in use by the app {user.spec.app.app}, and two apps cannot mount one volume at once",
                 "to share its files, mount one directory of the host in both, or make them one project with `include`",
             )
         elif user is not None and not is_in_app:
             yield Problem(
-                f"the volume {name} is attached to {user.spec.name}, which is not part of this app",
+                f"the volume {shown} is attached to {own_name(user.spec.name)}, which is not part of this app",
                 f"formation volume detach {name}",
             )
         elif user is not None and service_of(user.spec) in target.untouched:
             yield Problem(
-                f"the volume {name} is attached to the service {service_of(user.spec)}, which is not being deployed",
+                f"the volume {shown} is attached to the service {service_of(user.spec)}, which is not being deployed",
                 "deploy both services, or the whole app: formation up",
             )
         elif user is None and volume.node_id and not volume.is_node_up:
             yield Problem(
-                f"the volume {name} is on {volume.node}, which is unreachable",
+                f"the volume {shown} is on {volume.node}, which is unreachable",
                 f"start that node, or use the volume's copy: formation volume recover {name}",
             )

@@ -22,11 +22,13 @@ from formation.apps.planning.contents import (
     unnamed_volumes,
 )
 from formation.apps.planning.observed import Observed, ObservedVm, service_of
+from formation.apps.planning.origins import planned_origins
 from formation.apps.planning.service_planner import ServicePlanner
 from formation.apps.planning.steps import Action, ChangeVm, Problem, Step, TakePoint, Target
 from formation.core.app import volume_paths
 from formation.core.event.volumes import VolumeDetached
 from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
+from formation.core.own_names import own_name, own_volume, own_volumes
 from formation.core.spec import VmPhase, VmSpec
 from formation.core.spec.containers import mounted_volumes
 
@@ -73,7 +75,7 @@ class ContainerPlanner:
         fetched = {each.mount.volume for each in self.target.fetches}
         changing = (sent & container_volumes_of(others)) | fetched
         if names := own & changing:
-            return f"files change in volume {min(names)}"
+            return f"files change in volume {own_volume(min(names), planned_origins(self.target, self.observed))}"
         return ""
 
     def backups(self, deleted: Collection[ObservedVm]) -> list[Step]:
@@ -93,17 +95,23 @@ class ContainerPlanner:
             outer = self.observed.enclosing(vm)
             loses_volume = not vm.is_finished and mounted_volumes(vm.spec) & {*self.early_volumes, *self._late_volumes}
             if vm.spec.runs_in and service_of(vm.spec) in self.target.untouched and (self._is_deleted or loses_volume):
-                message = f"{name} is not being deployed, but would lose its {'app VM' if self._is_deleted else 'volume'}"
+                message = (
+                    f"{own_name(name)} is not being deployed, but would lose its {'app VM' if self._is_deleted else 'volume'}"
+                )
                 yield Problem(message, f"deploy it too, or delete it: formation vm delete {name}")
             added = mounted_volumes(vm.spec).intersection(unnamed_volumes(outer.spec))
             if added and service_of(vm.spec) in self.moves and not self._is_deleted:
                 hint = f"run formation volume keep {name} {min(added)}, and mount it in the Compose file as an external volume"
-                yield Problem(f"{name} would leave its app VM without volume {min(added)}, which was added by hand", hint)
+                yield Problem(
+                    f"{own_name(name)} would leave its app VM without volume "
+                    f"{own_volume(min(added), self.observed.origins)}, which was added by hand",
+                    hint,
+                )
             gives_volume = self._next and set(vm.spec.named_volumes) & self._gained(self._next)
             is_needed = service_of(vm.spec) in self.moves or gives_volume
             if is_needed and outer.phase is VmPhase.UNKNOWN and volume_paths(vm.spec):
                 hint = f"start that node, or start the VM from its copy: formation vm recover {outer.spec.name}"
-                yield Problem(f"{name} and its data are on {outer.node}, which is unreachable", hint)
+                yield Problem(f"{own_name(name)} and its data are on {outer.node}, which is unreachable", hint)
         if self._next is not None:
             yield from _scattered_volumes(self._next, self.observed)
 
@@ -173,7 +181,8 @@ def _scattered_volumes(app_vm: VmSpec, observed: Observed) -> Iterator[Problem]:
         action = f"vm migrate {vm.spec.name}" if vm else f"volume recover {name}"
         commands.append(f"formation {action} --to {node}")
     if away:
-        message = f"{app_vm.name} needs all of its volumes on one node, but {node} lacks {', '.join(away)}"
+        lacking = own_volumes(away, observed.origins)
+        message = f"{own_name(app_vm.name)} needs all of its volumes on one node, but {node} lacks {lacking}"
         yield Problem(message, f"move the data first: {' && '.join(dict.fromkeys(commands))}")
 
 

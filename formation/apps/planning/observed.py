@@ -13,6 +13,7 @@ from formation.core.failover import failover_source
 from formation.core.model.ingress import Publication
 from formation.core.model.workload.docker_names import ProjectNames
 from formation.core.model.workload.reasons import Reason, parse_reason
+from formation.core.own_names import Origins
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec
 
 
@@ -186,6 +187,8 @@ class Observed:
     """Whether the connected node answers on the ports of services that run elsewhere."""
     foreign_ports: Mapping[str, str] = field(default_factory=dict)
     """Only version 0.3.0 has filled this in. A plan's notes name the ports that other programs have."""
+    origins: Origins = field(default_factory=dict, compare=False)
+    """What the owner calls the app's volumes. Only messages use it."""
 
     @property
     def releases(self) -> tuple[AppRelease, ...]:

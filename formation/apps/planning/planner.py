@@ -47,6 +47,7 @@ from formation.apps.planning.steps import (
 from formation.core.app import ServiceRelease
 from formation.core.event.volumes import VolumeDetached
 from formation.core.model.vm_networks import DEFAULT_NETWORK
+from formation.core.own_names import Origins, own_name, own_volume, own_volumes
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.definition import replicas_of
@@ -86,7 +87,7 @@ def plan_release(
 
     losses = lost_with_all(surplus) + lost_with_all(vm for vm in early if vm not in surplus)
     losses += [f"the VM {each.name} with its root disk; the app takes over its volumes" for each in adopted]
-    notes = [*target.notes, *_duplicate_notes(adopted)]
+    notes = [*target.notes, *_duplicate_notes(adopted, observed.origins)]
 
     plans: list[ServicePlan] = []
     for service, after in deployment_order(services, rest, is_revert=is_revert):
@@ -133,10 +134,10 @@ def _new_volumes(target: Target, wanted: Mapping[str, VmSpec], observed: Observe
             yield CreateVolume(name, size_gib, name in growing)
 
 
-def _duplicate_notes(adopted: Sequence[AdoptVolumes]) -> Iterator[str]:
+def _duplicate_notes(adopted: Sequence[AdoptVolumes], origins: Origins) -> Iterator[str]:
     for step in adopted:
         for name in step.duplicates:
-            yield f"the app has volume {name} already, so the one in {step.name} becomes a retained disk"
+            yield f"the app has volume {own_volume(name, origins)} already, so the one in {step.name} becomes a retained disk"
 
 
 def _with_outside_causes(
@@ -165,7 +166,7 @@ def _removed_services(
         volumes: list[str] = []
         for vm in observed.members(name):
             volumes += _data_of(vm.spec)
-        kept = ", ".join(volumes)
+        kept = own_volumes(volumes, observed.origins)
         yield ServicePlan(name=name, action=Action.REMOVE, why=f"keeps the data in {kept}" if kept else "")
 
 
@@ -227,7 +228,8 @@ def _cut_off_clients(target: Target, observed: Observed) -> Iterator[Problem]:
         if service_of(vm.spec) not in target.untouched or vm.spec.runs_in:
             continue
         if volume := _lost_shared_volume(vm, target, observed):
-            message = f"{vm.spec.name} is not being deployed, but would lose the shared volume {volume}"
+            shown = own_volume(volume, observed.origins)
+            message = f"{own_name(vm.spec.name)} is not being deployed, but would lose the shared volume {shown}"
             yield Problem(message, f"deploy it too, or delete it: formation vm delete {vm.spec.name}")
 
 

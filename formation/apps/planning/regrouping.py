@@ -24,6 +24,7 @@ from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import SharedMount
 from formation.core.model.workload.kernel_modules import KERNEL_FILES
 from formation.core.model.workload.sizing import Sizing
+from formation.core.own_names import own_name
 from formation.core.share import NODE_ID_LABEL, is_folder
 from formation.core.spec import MEMORY_MIB_MIN, VOLUME_COUNT_MAX, VmSpec
 from formation.core.spec.app_vm import RESERVED_CPU_MILLIS, exported, named_disks, with_containers, with_policies
@@ -158,7 +159,8 @@ class Regrouping:
         for spec in specs:
             if spec.volumes and spec.failover_s and not outer.failover_s:
                 self.notes.append(
-                    f"the data of {spec.name} no longer fails over; set failover in the top-level x-formation for the whole app"
+                    f"the data of {own_name(spec.name)} no longer fails over; "
+                    "set failover in the top-level x-formation for the whole app"
                 )
         unused = self._server.spec.networks if self._server else ()
         for service in moving:

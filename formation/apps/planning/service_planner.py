@@ -24,6 +24,7 @@ from formation.apps.planning.contents import (
 )
 from formation.apps.planning.grouping import namespace_owners
 from formation.apps.planning.observed import Observed, ObservedRoute, ObservedVm, target_of
+from formation.apps.planning.origins import planned_origins
 from formation.apps.planning.steps import (
     Action,
     AttachVolume,
@@ -51,6 +52,7 @@ from formation.core.failover import policy_of, runs_when_cut_off
 from formation.core.model.ingress import Publication, choose_private, choose_redirect
 from formation.core.model.restriction import permits
 from formation.core.model.workload.guest import SharedMount
+from formation.core.own_names import own_name, own_volume
 from formation.core.spec import FAILOVER_S_DEFAULT, Desired, PortMap, VmPhase, VmSpec, VolumeSpec, WhenCutOff
 from formation.core.spec.architectures import images_of, running_architecture
 from formation.core.spec.containers import mounted_volumes
@@ -155,6 +157,9 @@ class ServicePlanner:
         mounts = (*spec.guest.shared, *(each for each in vm.spec.guest.shared if each.volume in added))
         return replace(spec, guest=replace(spec.guest, shared=mounts))
 
+    def _own_volume(self, name: str) -> str:
+        return own_volume(name, planned_origins(self._target, self._observed))
+
     def _with_real_sizes(self, spec: VmSpec) -> VmSpec:
         """Volumes do not shrink, and the file does not decide the size of an external one."""
         volumes = []
@@ -162,7 +167,9 @@ class ServicePlanner:
             found = self._observed.volumes.get(volume.name) if volume.name in spec.named_volumes else None
             is_own = volume.name in self._target.volumes
             if found is not None and is_own and found.size_gib > volume.size_gib and not found.is_growing:
-                self.notes.append(f"volume {volume.name} keeps its {found.size_gib}GiB, because volumes do not shrink")
+                self.notes.append(
+                    f"volume {self._own_volume(volume.name)} keeps its {found.size_gib}GiB, because volumes do not shrink"
+                )
             keeps_size = found is not None and (not is_own or found.size_gib > volume.size_gib)
             volumes.append(replace(volume, size_gib=found.size_gib) if found is not None and keeps_size else volume)
         return replace(spec, volumes=tuple(volumes))
@@ -221,8 +228,8 @@ class ServicePlanner:
             return
         detached, attached = changes.volume_changes(vm.spec, spec)
         self._changes += redefined
-        self._changes += [f"detaches volume {each.name} from {seen_at(vm.spec, each)}" for each in detached]
-        self._changes += [f"mounts volume {each.name} at {seen_at(spec, each)}" for each in attached]
+        self._changes += [f"detaches volume {self._own_volume(each.name)} from {seen_at(vm.spec, each)}" for each in detached]
+        self._changes += [f"mounts volume {self._own_volume(each.name)} at {seen_at(spec, each)}" for each in attached]
         sends = self._sends(spec)
         if redefined and not (is_recreated or spec.job or changes.needs_restart(vm.spec, spec)):
             self._actions.add(Action.CHANGE)
@@ -235,7 +242,7 @@ class ServicePlanner:
         if redefined and has_fresh_root and vm.spec.snapshots and not spec.runs_in:
             self.problems.append(
                 Problem(
-                    f"{spec.name} has snapshots, which depend on the root disk that an update replaces",
+                    f"{own_name(spec.name)} has snapshots, which depend on the root disk that an update replaces",
                     f"remove them first: formation vm snapshot list {spec.name}",
                 )
             )
@@ -268,13 +275,13 @@ class ServicePlanner:
         for text in redefined:
             self._note_change(text)
         for volume in detached:
-            self._note_change(f"detaches volume {volume.name}")
+            self._note_change(f"detaches volume {self._own_volume(volume.name)}")
         if changes.needs_restart(vm.spec, spec):
             self._actions.add(Action.UPDATE)
             self._updated.append(vm)
             steps.append(StopVm(spec.name))
         for volume in attached:
-            self._note_change(f"attaches volume {volume.name}")
+            self._note_change(f"attaches volume {self._own_volume(volume.name)}")
             steps.append(AttachVolume(spec.name, volume))
         if redefined:
             steps.append(RedefineVm(spec, has_trial=False, has_fresh_root=False))
@@ -296,14 +303,16 @@ class ServicePlanner:
                 return f"its node {vm.node} is unreachable"
             wait = "wait for its failover, " if vm.spec.failover_s else ""
             hint = f"{wait}start that node, or start the VM from its copy: formation vm recover {name}"
-            self.problems.append(Problem(f"{name} and its data are on {vm.node}, which is unreachable", hint))
+            self.problems.append(Problem(f"{own_name(name)} and its data are on {vm.node}, which is unreachable", hint))
             return ""
         architecture = running_architecture(vm.spec)
         if architecture not in images_of(spec):
             if not (kept and vm.node_id):
                 return f"it no longer has an image for linux/{architecture}"
             hint = f"use an image for linux/{architecture}, or move the data to a new volume"
-            self.problems.append(Problem(f"{name} has data from linux/{architecture}, and its new image is not for that", hint))
+            self.problems.append(
+                Problem(f"{own_name(name)} has data from linux/{architecture}, and its new image is not for that", hint)
+            )
             return ""
         why = self._why_not_on(vm, spec) if vm.node_id else ""
         if why:
@@ -311,7 +320,7 @@ class ServicePlanner:
                 return why
             lift = f"formation vm update {name} --anywhere, then " if vm.spec.only_on else ""
             hint = f"move it with its data first: {lift}formation vm migrate {name} --to NODE"
-            self.problems.append(Problem(f"{name} cannot stay where it is: {why}", hint))
+            self.problems.append(Problem(f"{own_name(name)} cannot stay where it is: {why}", hint))
             return ""
         fixed = changes.fixed_changes(vm.spec, spec)
         return f"a change of {' and '.join(fixed)} needs a new VM" if fixed else ""
@@ -326,16 +335,16 @@ class ServicePlanner:
         for name in spec.named_volumes:
             volume = self._observed.volumes.get(name)
             if volume is not None and name not in vm.spec.named_volumes and volume.node_id not in ("", vm.node_id):
-                return f"its new volume {name} is on {volume.node}"
+                return f"its new volume {self._own_volume(name)} is on {volume.node}"
         for other in self._observed.vms.values():
             if other.node_id != vm.node_id or other.spec.app == spec.app:
                 continue
             if spec.apart and spec.apart != vm.spec.apart and other.spec.apart == spec.apart:
-                return f"its node {vm.node} also has {other.spec.name}, of the group {spec.apart}"
+                return f"its node {vm.node} also has {own_name(other.spec.name)}, of the group {spec.apart}"
         return ""
 
     def _plan_live_changes(self, vm: ObservedVm, spec: VmSpec) -> None:
-        for text, event in changes.live_changes(vm.spec, spec):
+        for text, event in changes.live_changes(vm.spec, spec, self._observed.origins):
             self._note_change(text)
             # The default failover of a VM without data must not apply while it still has its volumes.
             is_late = isinstance(event, VmFailoverSet) and bool(vm.spec.volumes) and not spec.volumes
@@ -369,7 +378,7 @@ class ServicePlanner:
             self._main += [StartVm(spec.name, is_restart=True), AwaitVm(spec, must_serve=must_serve)]
         elif vm.is_failing and vm.is_current and not vm.is_on_trial and self._was_applied():
             # It has worked with this definition, so it must not hold up the other services.
-            self.notes.append(f"{spec.name} is unchanged, but has a problem: {vm.reason}")
+            self.notes.append(f"{own_name(spec.name)} is unchanged, but has a problem: {vm.reason}")
         elif not is_idle and (vm.is_on_trial or vm.phase is not VmPhase.RUNNING or spec.job or vm.is_failing):
             self._actions.add(Action.WAIT)
             self._why = "its update is on trial" if vm.is_on_trial else vm.reason or f"it is {vm.phase}"
@@ -518,7 +527,7 @@ class ServicePlanner:
         for spec in specs:
             volumes += spec.volumes
         if names := [volume.name for volume in volumes] or self._unshared_volumes(specs):
-            return f"its data is in volume {names[0]}"
+            return f"its data is in volume {self._own_volume(names[0])}"
         if any(spec.outside_paths for spec in specs):
             return "it writes to a shared directory"
         for spec in specs:
@@ -646,6 +655,6 @@ def _without_start(step: Step) -> list[Step]:
 
 
 def _can_stand_in(vm: ObservedVm, wanted: VmSpec) -> bool:
-    is_same = not changes.definition_changes(vm.spec, wanted) and not any(changes.live_changes(vm.spec, wanted))
+    is_same = not changes.definition_changes(vm.spec, wanted) and not any(changes.live_changes(vm.spec, wanted, {}))
     is_alive = vm.spec.desired is Desired.RUNNING and not vm.has_ended and vm.phase is not VmPhase.UNKNOWN
     return is_same and is_alive and vm.spec.stands_in_for == wanted.stands_in_for

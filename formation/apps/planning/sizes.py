@@ -15,6 +15,7 @@ from formation.apps.planning.observed import Observed
 from formation.core.app import ServiceRelease
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.sizing import FIXED
+from formation.core.own_names import own_volume
 from formation.core.spec import ROOT_DISK, VmSpec
 from formation.core.units import format_names
 from formation.releases import Capability
@@ -37,7 +38,7 @@ def with_usable_sizes(
             continue
         has = next((vm.spec for vm in observed.regular_members(written.name)), None)
         service = replace(written, spec=_with_real_growth(written.spec, has, observed, is_recreated=written.name in recreated))
-        notes += _growth_notes(written, service.spec)
+        notes += _growth_notes(written, service.spec, observed)
         if observed.nodes_without_sizing:
             service = _for_older_nodes(service, notes)
         kept = None if has is None else _with_fixed_size(service.spec, has)
@@ -62,11 +63,11 @@ def with_usable_sizes(
     return found, notes
 
 
-def _growth_notes(written: ServiceRelease, actual: VmSpec) -> Iterator[str]:
+def _growth_notes(written: ServiceRelease, actual: VmSpec, observed: Observed) -> Iterator[str]:
     """Yield a note for each disk that grows although the file gives it a fixed size."""
     for name in actual.growing_disks:
         if name not in written.spec.growing_disks:
-            disk = "the root disk" if name == ROOT_DISK else f"volume {name}"
+            disk = "the root disk" if name == ROOT_DISK else f"volume {own_volume(name, observed.origins)}"
             yield f"{disk} of {written.name} keeps growing beyond its size"
 
 

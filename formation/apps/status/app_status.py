@@ -17,8 +17,8 @@ from formation.api.volumes import LIST_VOLUMES, ShownVolume
 from formation.apps.backups.releases import services_of
 from formation.apps.clones.record import CloneStatus, clone_status
 from formation.apps.engine.heartbeat import resume_command
-from formation.apps.engine.origins import origins_of_app
 from formation.apps.engine.records import get_app, get_workflow, list_apps
+from formation.apps.planning.origins import origins_of_app, text_about
 from formation.client.vms.condition import (
     STARTING_PHASES,
     app_of,
@@ -29,7 +29,6 @@ from formation.client.vms.condition import (
     shown_state,
 )
 from formation.client.vms.containers import app_vm_name, is_app_vm
-from formation.compose.own_names import OwnNames
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease, is_clone, release_in_use
 from formation.core.errors import NotFoundError
 from formation.core.model.workload.sleep import SLEEPING
@@ -269,16 +268,17 @@ def app_history(record: AppRecord, *, resume: str = "") -> list[ReleaseStatus]:
     current = _current_release(record)
     history: list[ReleaseStatus] = []
     before: Mapping[str, ServiceRelease] | None = {} if record.releases and record.releases[0].number == 1 else None
-    names = OwnNames(partial(origins_of_app, record))
     for release in record.releases:
         services = {service.name: service for service in release.services}
         is_interrupted = bool(resume) and release.outcome is Outcome.APPLYING
+        # An older client has recorded it with stored names.
+        reason = text_about(release.reason, [each.spec for each in release.services], partial(origins_of_app, record))
         history.append(
             {
                 "number": release.number,
                 "created_ms": release.created_ms,
                 "outcome": INTERRUPTED if is_interrupted else release.outcome.value,
-                "reason": f"resume it with: {resume}" if is_interrupted else names.reword(release.reason),
+                "reason": f"resume it with: {resume}" if is_interrupted else reason,
                 "rollback_of": release.rollback_of,
                 "is_unattended": bool(release.is_unattended),
                 "is_current": release is current,

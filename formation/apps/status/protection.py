@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from formation.api.apps import DataPlace
-from formation.apps.engine.origins import origins_of_services
+from formation.apps.planning.origins import origins_of_services
 from formation.backup.folders.choice import MountedFolder, include_command, mounted_folders
 from formation.core.app import AppRelease
 from formation.core.model.copies import is_automatic

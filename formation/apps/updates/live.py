@@ -34,6 +34,7 @@ from formation.core.errors import DeniedError, FormationError, UnavailableError
 from formation.core.event.apps import AppConcluded
 from formation.core.event.volumes import RestoredVolume
 from formation.core.model.workload.workflow import update_name
+from formation.core.own_names import own_name
 from formation.core.spec import VmSpec
 from formation.core.workflows.journal import Journal
 
@@ -98,7 +99,7 @@ class LiveApp:
         assert observed.applied is not None
         for vm in observed.members():
             if vm.node_id and not (vm.has_ended or is_auxiliary(vm.spec)):
-                raise UnavailableError(f"{vm.spec.name} has not stopped", hint="formation status")
+                raise UnavailableError(f"{own_name(vm.spec.name)} has not stopped", hint="formation status")
         volumes = present_data(session, self.turn.report, observed.applied.services, needs_state=True).volumes
         backups = ReleaseBackups(session, self.turn.report, self.number, self.turn.beat, Effects())
         for point in dict.fromkeys(volume.point for volume in volumes if volume.point):

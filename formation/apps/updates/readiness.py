@@ -8,6 +8,7 @@ from collections.abc import Collection, Sequence
 from formation.apps.backups.partial import partial_target, replaced_part
 from formation.apps.backups.releases import services_of, volumes_of
 from formation.apps.planning.observed import Observed, has_failed, service_of
+from formation.apps.planning.origins import describe_loss
 from formation.apps.planning.planner import plan_release, plan_removal
 from formation.apps.planning.steps import Target
 from formation.apps.planning.targets import target_of_release
@@ -45,7 +46,9 @@ def check_ready(observed: Observed) -> None:
         raise ConflictError(f"it differs from its release{next(differences, '')}", hint=hint)
     volumes = volumes_of(release.services)
     if losses := plan_removal(replaced_part(observed, partial_target(observed, volumes))).losses:
-        raise ConflictError(f"going back would delete {losses[0]}", hint="remove that, or update it with formation up")
+        raise ConflictError(
+            f"going back would delete {describe_loss(losses[0], observed)}", hint="remove that, or update it with formation up"
+        )
 
 
 def has_running_job(observed: Observed) -> bool:

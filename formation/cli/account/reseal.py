@@ -15,6 +15,7 @@ from formation.client.node import Client
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event import Event
+from formation.core.own_names import own_name
 
 
 def reseal_backups(cli: Cli, signer: Signer, others: Sequence[KeyPair] = ()) -> tuple[int, list[str]]:
@@ -39,7 +40,7 @@ def reseal_backups(cli: Cli, signer: Signer, others: Sequence[KeyPair] = ()) -> 
             is_sealed = reseal(backup_set, (signer.key, *others), recipients, submit)
         except ConflictError as exc:
             # A rotation must finish even so: until it has, the key file is not valid, and the owner cannot remove the cause.
-            cli.out.warn(f"cannot reseal the backups of {backup_set.name}: {exc.message}")
+            cli.out.warn(f"cannot reseal the backups of {own_name(backup_set.name)}: {exc.message}")
             is_sealed = False
         if is_sealed:
             opened_count += 1

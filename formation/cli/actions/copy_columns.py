@@ -7,6 +7,7 @@ import time
 from formation.api.records import CopySummaryJson
 from formation.api.vms import ShownVm
 from formation.client.vms.condition import copy_count
+from formation.core.own_names import own_name
 from formation.core.units import format_count, format_size
 
 _UNITS = ((86_400, "d"), (3600, "h"), (60, "m"), (1, "s"))
@@ -86,8 +87,8 @@ def outliving_text(vm: ShownVm) -> str:
     if not summary or not summary["point_count"]:
         return ""
     if summary["named_count"] == summary["point_count"]:
-        return f"The backups of {name} are named, and stay until you remove them: formation backup list"
-    text = f"The backups of {name} " + (f"stay for {whole_duration(keep_s)}" if keep_s else "are deleted with it")
+        return f"The backups of {own_name(name)} are named, and stay until you remove them: formation backup list"
+    text = f"The backups of {own_name(name)} " + (f"stay for {whole_duration(keep_s)}" if keep_s else "are deleted with it")
     if vm["spec"].get("named_volumes"):
         text += "; hourly and daily ones stay with its named volumes"
     if summary["named_count"]:

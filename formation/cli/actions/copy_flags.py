@@ -8,6 +8,7 @@ import typer
 
 from formation.api.node import LIST_NODES
 from formation.core.errors import UsageError
+from formation.core.own_names import own_name
 from formation.core.units import format_names, parse_duration_s
 
 if TYPE_CHECKING:
@@ -73,7 +74,11 @@ def choose_copies(cli: Cli, request: VmRequested) -> VmRequested:
     nodes = cli.client.fetch(LIST_NODES)
     older = format_names(nodes_without_copies(nodes), count_max=_NAMED_COUNT_MAX)
     if older and spec.copies is None:
-        cli.out.warn(f"{spec.name} will have no copy; upgrade {older}, then run formation vm update {spec.name} --copies 1")
+        cli.out.warn(
+            f"{own_name(spec.name)} will have no copy; upgrade {older}, then run formation vm update {spec.name} --copies 1"
+        )
     elif len(nodes) == 1 and not older:
-        cli.out.warn(f"{spec.name} will have no copy until the cluster has another node; its backups stay on this one")
+        cli.out.warn(
+            f"{own_name(spec.name)} will have no copy until the cluster has another node; its backups stay on this one"
+        )
     return with_default_copies(request, nodes)

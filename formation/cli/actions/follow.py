@@ -23,10 +23,11 @@ from formation.cli.framework.context import Cli
 from formation.client.intents import retry_delays, submit_with_retry
 from formation.client.node import Client, ServerEvent
 from formation.client.polling import poll
-from formation.client.vms.condition import label_of
+from formation.client.vms.condition import app_of, label_of
 from formation.core.errors import FormationError, InterruptedByUserError, NotFoundError, UnavailableError
 from formation.core.event import VmDeleted, VmDesired
 from formation.core.intent import SignedIntent
+from formation.core.own_names import own_name
 
 T = TypeVar("T")
 
@@ -75,6 +76,10 @@ def follow_change(cli: Cli, vm: ShownVm, event: VmDesired | VmDeleted, *, no_wai
         started_s=time.monotonic(),
         is_placed=bool(vm["placement"]),
     )
+    if app_of(vm):
+        from formation.apps.engine.origins import reported_text
+
+        watch.reported_text = partial(reported_text, cli.client, vm)
     submit_and_follow(cli, cli.account.sign(event, vm["vm_id"]), watch, no_wait=no_wait, timeout_s=timeout_s)
     return watch.vm or (vm if no_wait else vm | {"phase": watch.goal.value})
 
@@ -93,7 +98,7 @@ def _follow(client: Client, intent: SignedIntent, watch: IntentTracker, progress
     except KeyboardInterrupt as exc:
         progress.clear()
         raise InterruptedByUserError(
-            f"interrupted; the request for {watch.label} continues in the cluster",
+            f"interrupted; the request for {own_name(watch.label)} continues in the cluster",
             hint=f"formation vm show {watch.label}   (id {watch.vm_id})",
         ) from exc
     finally:

@@ -9,6 +9,7 @@ from formation.api.vms import ShownVm
 from formation.cli.framework.context import Cli
 from formation.client.vms.condition import STARTING_PHASES, copy_count, label_of
 from formation.core.errors import FormationError
+from formation.core.own_names import own_name
 
 if TYPE_CHECKING:
     from formation.client.volumes import Volumes
@@ -39,9 +40,9 @@ def take_last_point(cli: Cli, vm: ShownVm, *, stop: Callable[[], object]) -> Non
     if not (named_volumes(vm) and copy_count(vm) and can_stop and vm["status"]["has"]):
         return
     if "copies" in vm and vm["copies"]["activity"] == RESTORING:
-        cli.out.warn(f"{label_of(vm)} is not backed up, because its data is still arriving")
+        cli.out.warn(f"{own_name(label_of(vm))} is not backed up, because its data is still arriving")
         return
-    cli.out.remark(f"Copying the last writes to the named volumes of {label_of(vm)}.")
+    cli.out.remark(f"Copying the last writes to the named volumes of {own_name(label_of(vm))}.")
     try:
         if not has_ended:
             stop()

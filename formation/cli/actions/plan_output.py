@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from formation.cli.framework.output import paint
 from formation.core.model.workload.sizing import format_vcpus
+from formation.core.own_names import Origins, own_volume
 from formation.core.units import GIB, MIB, format_count, format_size
 
 _MARKS = {
@@ -23,7 +24,7 @@ _MARKS = {
 _NODE_COUNT_MAX = 4
 
 
-def plan_lines(plan: Mapping[str, Any], *, color: bool, reword: Callable[[str], str] = str) -> Iterator[str]:
+def plan_lines(plan: Mapping[str, Any], *, color: bool, origins: Origins) -> Iterator[str]:
     """Yield the lines for `AppPlan.as_dict`. They are printable, and may contain colour codes."""
 
     def head(action: str, kind: str, name: str, text: str = "") -> str:
@@ -31,7 +32,7 @@ def plan_lines(plan: Mapping[str, Any], *, color: bool, reword: Callable[[str], 
         return f"{paint(f'{mark} {action:<8}', style, color=color)} {plain(f'{kind} {name}' + (f': {text}' if text else ''))}"
 
     def plain(text: str) -> str:
-        return paint(reword(text), "", color=False)
+        return paint(text, "", color=False)
 
     against = f", against release {plan['release']}" if plan["release"] else ""
     back = f" to go back to release {plan['rollback_of']}" if plan["rollback_of"] else ""
@@ -39,13 +40,13 @@ def plan_lines(plan: Mapping[str, Any], *, color: bool, reword: Callable[[str], 
     for service in filter(None, (plan["app_vm"], *plan["services"])):
         summary = _summary(service, shows_architectures=plan["has_mixed_nodes"])
         if service is plan["app_vm"]:
-            yield head(service["action"], "app VM", service["vms"][0]["name"], summary)
+            yield head(service["action"], "app VM", f"of {plan['name']}", summary)
         else:
             yield head(service["action"], "job" if service["is_job"] else "service", service["name"], summary)
         yield from (plain(f"{'':13}{line}") for line in _details(service))
     for volume in plan["volumes"]:
         if volume["action"] != "keep":
-            name = reword(volume["name"])
+            name = own_volume(volume["name"], origins)
             yield head(volume["action"], "volume", name, _volume_text(volume, name))
     for network in plan["networks"]:
         name, typed = network["name"], network["docker_name"]

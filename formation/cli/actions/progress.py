@@ -27,7 +27,6 @@ class Progress:
         """Follow the options of `out`: print nothing with -q, and by default show a spinner only on a terminal."""
         self._stream = stream or sys.stderr
         self._silent = out.quiet
-        self._reword = out.reword
         self._color = out.color_err
         self._is_json = out.progress == "json"
         is_watched = self._stream.isatty() and os.environ.get("TERM") != "dumb"
@@ -45,9 +44,7 @@ class Progress:
         """Report a finished step."""
         mark = paint("✘", "red", color=self._color) if is_bad else paint("✔", "green", color=self._color)
         elapsed = paint(f"{format_duration(elapsed_s):>7}", "dim", color=self._color)
-        self._write(
-            f"{mark} {elapsed}  {printable(self._reword(text))}", step=text, ok=not is_bad, elapsed_ms=round(elapsed_s * 1000)
-        )
+        self._write(f"{mark} {elapsed}  {printable(text)}", step=text, ok=not is_bad, elapsed_ms=round(elapsed_s * 1000))
 
     def steps(self, steps: Iterable[Step]) -> None:
         """Report several finished steps."""
@@ -56,7 +53,7 @@ class Progress:
 
     def print_message(self, text: str) -> None:
         """Print a message between steps."""
-        self._write(f"  {printable(self._reword(text))}", remark=text)
+        self._write(f"  {printable(text)}", remark=text)
 
     def _write(self, line: str, **fields: object) -> None:
         if not self._silent:
@@ -83,7 +80,7 @@ class Progress:
         now_s = time.monotonic()
         spinner = Spinner("dots" if is_utf8(self._stream) else "line")
         frame = spinner.frames[int(now_s / FRAME_S) % len(spinner.frames)]
-        line = Text(f"{frame} {format_duration(now_s - started_s):>7}  waiting for {printable(self._reword(text))}")
+        line = Text(f"{frame} {format_duration(now_s - started_s):>7}  waiting for {printable(text)}")
         line.truncate(self._live.console.width - 1, overflow="crop")
         self._live.update(line, refresh=True)
 

@@ -7,7 +7,7 @@ caught up with it after `CONFIRM_S`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any
@@ -16,6 +16,7 @@ from formation.api.vms import ShownVm
 from formation.client.intents import ABSENCE_S_MAX
 from formation.client.vms.condition import ENDED_PHASES, Standing, failure_of, reason_of, schedule_of, standing_of
 from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError, UnavailableError
+from formation.core.own_names import own_name
 from formation.core.units import format_duration, format_endpoint, format_size
 
 # The record shows certified state, which trails an event by one round trip to the voters and one disk write.
@@ -60,6 +61,8 @@ class IntentTracker:
     generation: int
     started_s: float
     node_names: Mapping[str, str] = field(default_factory=dict)
+    reported_text: Callable[[str], str] = str
+    """Puts the owner's names into a reason that the VM's node has reported."""
     steps: list[Step] = field(default_factory=list)
     vm: ShownVm | None = None
     """The VM's record from the last poll."""
@@ -120,6 +123,8 @@ class IntentTracker:
         number = generation if isinstance(generation, int) else 0
         if self._ending is not None and verb == self._ending[0] and event.get("level") == "certified":
             self.must_poll = True
+        if fields.get("reason"):
+            fields = {**fields, "reason": self.reported_text(str(fields["reason"]))}
         key = (verb, str(event.get("node_id", "")), number, str(fields.get("reason", "")))
         if key in self._seen or len(self.steps) >= STEP_COUNT_MAX or number < self.generation:
             return ()
@@ -138,7 +143,7 @@ class IntentTracker:
             self._check_terminal_event(now_s)
             return
         self._missing_since_s = None
-        self.vm, phase, reason = vm, vm["phase"], reason_of(vm)
+        self.vm, phase, reason = vm, vm["phase"], self.reported_text(reason_of(vm))
         before, self._pending = self._pending, reason if phase == "pending" else ""
         self._is_lasting = self._pending != "" and self._pending == before
         is_current = vm["status"]["generation"] >= self.generation
@@ -156,7 +161,7 @@ class IntentTracker:
             self.failure = FormationError(failure_of(vm), hint=hint)
         elif self.goal is Goal.PAUSED and is_current and phase in ("running", "stopped"):
             self.failure = ConflictError(
-                f"{self.label} is {phase}, not paused: {reason or 'its node gave no reason'}",
+                f"{own_name(self.label)} is {phase}, not paused: {reason or 'its node gave no reason'}",
                 hint=f"formation vm show {self.label}",
             )
         else:
@@ -179,7 +184,7 @@ class IntentTracker:
             return "the node is not responding, retrying" if self.is_accepted else ""
         if self.is_accepted and now_s - self._absent_since_s > ABSENCE_S_MAX:
             self.failure = UnavailableError(
-                f"{error.message}; the request for {self.label} continues in the cluster",
+                f"{error.message}; the request for {own_name(self.label)} continues in the cluster",
                 hint=f"when a node is reachable: formation vm show {self.vm_id}",
             )
         return ""
@@ -194,14 +199,15 @@ class IntentTracker:
         self.failure = error
         if isinstance(error, UnavailableError):
             self.failure = UnavailableError(
-                f"{error.message} (it is not known whether {self.label} was accepted)",
+                f"{error.message} (it is not known whether {own_name(self.label)} was accepted)",
                 hint=f"{error.hint}   then: formation vm show {self.vm_id}",
             )
 
     def on_timeout(self, timeout_s: float) -> None:
         """Record that the timeout has expired."""
         self.failure = QuorumError(
-            f"{self.label} is not {self.goal.value} after {format_duration(timeout_s)}: still waiting for {self.waiting_for}",
+            f"{own_name(self.label)} is not {self.goal.value} after {format_duration(timeout_s)}: "
+            f"still waiting for {self.waiting_for}",
             hint=f"the cluster keeps trying: formation vm show {self.label}",
         )
 
@@ -231,7 +237,7 @@ class IntentTracker:
         if self._missing_since_s is None:
             self._missing_since_s = now_s
         if self.goal is not Goal.GONE and now_s - self._missing_since_s >= CONFIRM_S:
-            self.failure = NotFoundError(f"{self.label} was deleted during the wait", hint="formation vm list")
+            self.failure = NotFoundError(f"{own_name(self.label)} was deleted during the wait", hint="formation vm list")
 
     def _check_unreachable(self, reason: str, now_s: float) -> None:
         if self._unknown_since_s is None:
@@ -239,7 +245,7 @@ class IntentTracker:
         self.waiting_for = f"its node to respond ({reason or 'it is unreachable'})"
         if now_s - self._unknown_since_s >= UNKNOWN_S:
             self.failure = FormationError(
-                f"the state of {self.label} is unknown: {reason or 'its node is unreachable'}",
+                f"the state of {own_name(self.label)} is unknown: {reason or 'its node is unreachable'}",
                 hint=f"it may return with its node: formation vm show {self.label}; or create another VM",
             )
 
@@ -260,7 +266,7 @@ class IntentTracker:
 
     def _fail(self, reason: str) -> None:
         self.failure = FormationError(
-            f"{self.label} failed: {reason or 'its node gave no reason'}",
+            f"{own_name(self.label)} failed: {reason or 'its node gave no reason'}",
             hint=f"formation vm logs {self.label}   then: formation vm start {self.label}",
         )
 

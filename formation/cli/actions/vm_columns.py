@@ -29,6 +29,7 @@ from formation.client.vms.containers import app_vm_name, is_app_vm
 from formation.core.linux.architecture import AMD64
 from formation.core.model.gpu import gpus_text
 from formation.core.model.images.origin import builders_text
+from formation.core.own_names import own_name
 from formation.core.units import format_duration
 
 
@@ -303,7 +304,7 @@ VM_FIELDS: tuple[Column[ShownVm], ...] = (
 def print_vm(cli: Cli, vm: ShownVm, text: str, *, is_last_step: bool = True) -> None:
     """Print a line about a changed VM for people. Programs get its record, but only once from a command with several steps."""
     if cli.out.is_for_people:
-        cli.out.sentence(text)
+        cli.out.line(text)
     elif is_last_step:
         cli.out.record(vm, VM_FIELDS, name="vm_id")
 
@@ -311,4 +312,4 @@ def print_vm(cli: Cli, vm: ShownVm, text: str, *, is_last_step: bool = True) -> 
 def note_whole_vm(cli: Cli, vm: ShownVm) -> None:
     """Tell the user if a command that names a container reaches the other services too."""
     if name := app_vm_name(vm):
-        cli.out.remark(f"{label_of(vm)} runs in {name}, so this applies to all services in that VM.")
+        cli.out.remark(f"{own_name(label_of(vm))} runs in {own_name(name)}, so this applies to all services in that VM.")

@@ -17,6 +17,7 @@ from formation.cli.framework.key_warnings import print_key_warning
 from formation.cli.framework.terminal_text import without_sequences
 from formation.core.errors import InterruptedByUserError, UsageError
 from formation.core.model.ingress import proof_name
+from formation.core.own_names import own_name
 from formation.core.units import parse_duration_s
 
 if TYPE_CHECKING:
@@ -63,13 +64,12 @@ def _print_plan(cli: Cli, plan: AppPlan, *, can_confirm: bool) -> None:
     if not cli.out.is_for_people:
         cli.out.record(shown, (), name="name")
         return
-    for line in plan_lines(shown, color=cli.out.color_out, reword=cli.out.reword):
+    for line in plan_lines(shown, color=cli.out.color_out, origins=plan.origins):
         cli.out.styled_line(line)
 
 
 def preview_plan(cli: Cli, plan: AppPlan, *, yes: bool = False) -> int:
     """Print a plan without applying it, and raise if it could not be applied."""
-    cli.names.add(plan.origins)
     can_confirm = yes or (cli.is_interactive() and cli.out.is_for_people)
     _print_plan(cli, plan, can_confirm=can_confirm)
     for warning in plan.access.warnings if plan.access else ():
@@ -96,7 +96,6 @@ def apply_plan(
     can_confirm = yes or cli.is_interactive()
     if not can_confirm:
         plan = plan.unconfirmed()
-    cli.names.add(plan.origins)
     is_shown = plan.has_changes or plan.questions or plan.plan.problems
     if cli.out.is_for_people and is_shown:
         _print_plan(cli, plan, can_confirm=can_confirm)
@@ -106,7 +105,6 @@ def apply_plan(
     if plan.asks_only_for_optional_access and not (yes or plan.cautions):
         if not typer.confirm(f"Allow this? Otherwise {plan.name} is deployed without it.", err=True):
             plan = plan.unconfirmed()
-            cli.names.add(plan.origins)
     elif plan.questions and not yes:
         hint = "confirm it with --yes"
         if plan.may_be_other_project:
@@ -186,7 +184,7 @@ def live_progress(cli: Cli, name: str, *, changes_app: bool = True) -> Iterator[
             if not changes_app:
                 raise
             raise InterruptedByUserError(
-                f"interrupted; {name} may be partly changed", hint="run the command again to resume"
+                f"interrupted; {own_name(name)} may be partly changed", hint="run the command again to resume"
             ) from None
 
 

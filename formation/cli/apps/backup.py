@@ -20,6 +20,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.client.copies.lookup import time_text
 from formation.core.errors import UsageError
+from formation.core.own_names import Origins, own_volumes
 from formation.core.units import format_count, format_size
 
 if TYPE_CHECKING:
@@ -125,7 +126,7 @@ def restore_app(
     with live_progress(cli, name) as on_progress:
         done = apps.apply_restore(plan, yes=True, timeout_s=timeout_s, on_progress=on_progress)
     if cli.out.is_for_people:
-        cli.out.sentence(_outcome(done, is_partial=plan.is_partial))
+        cli.out.line(_outcome(done, plan.found.origins, is_partial=plan.is_partial))
         print_urls(cli, done)
     else:
         cli.out.record(asdict(done), (), name="name")
@@ -144,8 +145,8 @@ def restore_app(
     return 0
 
 
-def _outcome(done: Restoration, *, is_partial: bool) -> str:
+def _outcome(done: Restoration, origins: Origins, *, is_partial: bool) -> str:
     damage = f", except for {format_count(len(done.damaged_files), 'damaged path')}" if done.damaged_files else ""
     if is_partial:
-        return f"The data in {', '.join(done.volumes)} is restored{damage}."
+        return f"The data in {own_volumes(done.volumes, origins)} is restored{damage}."
     return f"{done.name} is restored{damage}: release {done.release}."

@@ -15,6 +15,7 @@ from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.core.app import is_clone
 from formation.core.errors import UsageError
+from formation.core.own_names import own_name, own_volume, own_volumes
 
 if TYPE_CHECKING:
     from formation.apps.deploy.removal import Removal
@@ -61,7 +62,6 @@ def remove_app(
     removal = prepare_removal(session, volumes=volumes, named=named_volumes(app, options) if volumes else ())
     if not (yes or is_removal_confirmed(cli, removal, directory)):
         return 1
-    cli.names.read_now()
     with live_progress(cli, app) as on_progress:
         remove(session, removal, yes=True, timeout_s=timeout_s, on_progress=on_progress)
     if not cli.out.is_for_people:
@@ -75,12 +75,19 @@ def remove_app(
 def is_removal_confirmed(cli: Cli, removal: Removal, directory: Path | None, *, asks_about_volumes: bool = True) -> bool:
     """Ask if a removal deletes data, or may concern another project than that of `directory`."""
     from formation.apps.deploy.data.renaming import origin_of
+    from formation.apps.planning.origins import describe_loss
     from formation.apps.planning.targets import is_from_elsewhere
 
-    app, volumes = removal.name, [f"volume {volume}" for volume in removal.deleted_volumes]
+    app, volumes = (
+        removal.name,
+        [f"volume {own_volume(volume, removal.observed.origins)}" for volume in removal.deleted_volumes],
+    )
     is_doubtful = bool(removal.vms or volumes) and is_from_elsewhere(removal.observed, origin_of(directory))
     asks_about_volumes &= not (removal.observed.app and is_clone(removal.observed.app))
-    lost = [*(volumes if asks_about_volumes or is_doubtful else ()), *removal.losses]
+    lost = [
+        *(volumes if asks_about_volumes or is_doubtful else ()),
+        *(describe_loss(loss, removal.observed) for loss in removal.losses),
+    ]
     doubts = []
     if is_doubtful:
         doubts.append(f"the app {app} was deployed from another directory or machine, and may be another project")
@@ -98,7 +105,7 @@ def print_removal(cli: Cli, removal: Removal) -> None:
     elif removal.observed.app and is_clone(removal.observed.app) and not removal.kept_volumes:
         cli.out.line(f"The clone {removal.name} is removed with its data.")
     else:
-        paths, kept = removal.paths.keys() & removal.kept_volumes, ", ".join(removal.kept_volumes)
-        cli.out.sentence(f"{removal.name} is down." + (f" Its data stays in {kept}." if kept else ""))
+        paths, kept = removal.paths.keys() & removal.kept_volumes, own_volumes(removal.kept_volumes, removal.observed.origins)
+        cli.out.line(f"{own_name(removal.name)} is down." + (f" Its data stays in {kept}." if kept else ""))
         if paths:
             cli.out.hint(f"Bind-mounted data always stays, as in Docker. To delete it: formation volume remove {min(paths)}")

@@ -26,6 +26,7 @@ from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import PHASE_STYLES, Column
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
+from formation.core.own_names import own_name, own_volume
 
 if TYPE_CHECKING:
     from formation.api.apps import DataPlace
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 
     class _VolumeRow(ShownVolume):
         copies: CopySummaryJson | None
+        own_name: str
 
 
 App = Annotated[
@@ -108,8 +110,8 @@ def _clone_cell(app: AppSummary) -> str:
 def _left_over(app: AppSummary) -> str:
     if not (found := app["interruption"]):
         return ""
-    stopped = [f"{name} is stopped" for name in found["stopped_vms"]]
-    return ", ".join([*stopped, *(f"the stand-in {name} remains" for name in found["stand_ins"])])
+    stopped = [f"{own_name(name)} is stopped" for name in found["stopped_vms"]]
+    return ", ".join([*stopped, *(f"the stand-in {own_name(name)} remains" for name in found["stand_ins"])])
 
 
 def _last_update(app: AppStatus) -> str:
@@ -176,12 +178,12 @@ _FIELDS: tuple[Column[AppStatus], ...] = (
     Column("Name", lambda row: row["name"]),
     Column("State", lambda row: row["state"], style=lambda row: _STYLES.get(row["state"], "")),
     Column("Ready", lambda app: f"{_ready(app)} services" if app["services"] else ""),
-    Column("Release", _current_release, is_message=True),
-    Column("Last attempt", _last_attempt, is_message=True),
+    Column("Release", _current_release),
+    Column("Last attempt", _last_attempt),
     Column("URLs", _urls),
-    Column("Left over", _left_over, is_message=True),
+    Column("Left over", _left_over),
     Column("Clone", _clone),
-    Column("Last update", _last_update, is_message=True),
+    Column("Last update", _last_update),
     Column("Allowed", _allowed),
     Column("Blocked", _blocked),
     Column("App VM", _app_vm),
@@ -210,7 +212,7 @@ _VM_COLUMNS: tuple[Column[_VmRow], ...] = (
     Column("REASON", lambda row: row.get("reason", ""), whole=True),
 )
 _VOLUME_COLUMNS: tuple[Column[_VolumeRow], ...] = (
-    Column("VOLUME", lambda row: row["name"], whole=True, released_text=lambda row: row["name"], is_message=True),
+    Column("VOLUME", lambda row: row["own_name"], whole=True, released_text=lambda row: row["name"]),
     SIZE_COLUMN,
     USED_COLUMN,
     Column("MOUNTED", _mounted, whole=True),
@@ -227,7 +229,7 @@ _HISTORY_COLUMNS: tuple[Column[ReleaseStatus], ...] = (
     Column("OUTCOME", lambda row: row["outcome"], style=lambda row: _STYLES.get(row["outcome"], "")),
     Column("AGE", lambda release: since_text(release["created_ms"])),
     Column("CHANGES", _changes),
-    Column("REASON", lambda row: row["reason"], whole=True, is_message=True),
+    Column("REASON", lambda row: row["reason"], whole=True),
 )
 
 
@@ -262,6 +264,8 @@ def list_apps(cli: Cli) -> None:
 )
 def show_app(cli: Cli, app: App = None) -> None:
     """Show an app's services, URLs and volumes, and what they use."""
+    from formation.apps.engine.origins import read_origins
+    from formation.apps.engine.records import get_app
     from formation.apps.status.app_status import app_status, members_of
     from formation.client.backups.folders import replaced_text
 
@@ -276,7 +280,11 @@ def show_app(cli: Cli, app: App = None) -> None:
     ]
     members = members_of(status)
     copies = {vm["vm_id"]: vm["copies"] for vm in members}
-    volumes: list[_VolumeRow] = [{**volume, "copies": copies.get(volume["vm_id"])} for volume in status["volumes"]]
+    origins = read_origins(cli.client, get_app(cli.client, own_id(cli), status["name"]))
+    volumes: list[_VolumeRow] = [
+        {**volume, "copies": copies.get(volume["vm_id"]), "own_name": own_volume(volume["name"], origins)}
+        for volume in status["volumes"]
+    ]
     if vms:
         cli.out.line("")
         cli.out.rows(vms, _VM_COLUMNS, name="name")

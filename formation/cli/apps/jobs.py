@@ -26,6 +26,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.client.vms.condition import label_of
 from formation.core.errors import EXIT_PENDING, InterruptedByUserError
+from formation.core.own_names import own_name
 from formation.core.units import format_duration, parse_duration_s
 
 group = root_group("job")
@@ -80,7 +81,7 @@ def list_runs(cli: Cli, vm: Name) -> None:
     """List a job's ten most recent runs."""
     job, names = _find_job(cli, vm), node_names(cli)
     rows: list[_Run] = [{**run, "node": names.get(run["node_id"]) or short_id(run["node_id"])} for run in runs_of(job)]
-    cli.out.rows(rows, RUN_COLUMNS, name="number", empty=f"{label_of(job)} has not run yet.")
+    cli.out.rows(rows, RUN_COLUMNS, name="number", empty=f"{own_name(label_of(job))} has not run yet.")
 
 
 @command(

@@ -23,17 +23,15 @@ BACKUP_COLUMNS: tuple[Column[ListedBackup], ...] = (
     Column("AGE", lambda row: since_text(row["taken_ms"])),
     Column("SOURCE", lambda row: row["source"]),
     Column("MACHINE", lambda row: row["machine"], whole=True),
-    Column("CONTENTS", lambda row: "; ".join([row["contents"], *row["warnings"]]), whole=True, is_message=True),
+    Column("CONTENTS", lambda row: "; ".join([row["contents"], *row["warnings"]]), whole=True),
 )
 
 
 def describe_backup(cli: Cli, found: Found) -> None:
     """Print when a backup was taken, by which machine, and what it holds."""
     from formation.apps.backups.catalog import source_text
-    from formation.apps.engine.origins import origins_of_services
 
     backup = found.backup
-    cli.names.add(origins_of_services(backup.app, backup.release.services))
     when = f"{since_text(backup.taken_ms)} ago, at {time_text(backup.taken_ms)}"
     cli.out.remark(f"The backup of {backup.app} from {source_text(found.source)} was taken {when}.")
     maker = f"Machine {found.machine}" if found.machine else "This cluster"

@@ -19,6 +19,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.framework.terminal_text import DataWriter
 from formation.core.errors import ConflictError, NotFoundError, UsageError
+from formation.core.own_names import own_name
 from formation.core.units import format_size
 
 Source = Annotated[Path, typer.Argument(metavar="FILE", help="An exported file, or - for standard input.")]
@@ -79,7 +80,8 @@ def export_backup(
         warn_of_later_backup(cli, backups, point)
     if app_vm := backups.get("app_vm"):
         cli.out.remark(
-            f"The file has this service's volumes. Its changes to the image's files are only in an export of {app_vm}."
+            f"The file has this service's volumes. "
+            f"Its changes to the image's files are only in an export of {own_name(app_vm)}."
         )
     elif backups.get("containers") and not no_image:
         cli.out.warn("the file will lack the images of the services; export a service, or back up the app to a target")

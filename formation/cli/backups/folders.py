@@ -15,6 +15,7 @@ from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.core.errors import NotFoundError, UsageError
+from formation.core.own_names import own_name
 from formation.releases import Capability
 
 if TYPE_CHECKING:
@@ -89,7 +90,7 @@ def withdraw_folder(
     users: list[str] = []
     for row in rows:
         if row["path"] == offered and account in ("", row["account"]):
-            users += row["vms"]
+            users += map(own_name, row["vms"])
     refusal = UsageError(f"this would shut down {', '.join(users)}", hint="confirm it with --yes")
     if users and not yes and not is_confirmed(cli, f"Shut down {', '.join(users)}?", refusal=refusal):
         return

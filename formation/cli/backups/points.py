@@ -20,6 +20,7 @@ from formation.cli.framework.output import Column
 from formation.client.copies.lookup import describe_sets, time_text
 from formation.client.vms.condition import label_of, node_id_of
 from formation.core.errors import FormationError, UsageError
+from formation.core.own_names import own_name
 from formation.core.units import format_count, format_size
 
 if TYPE_CHECKING:
@@ -93,7 +94,7 @@ def list_backups(
     found, set_ids = history.sets[-1], {each["set_id"] for each in history.sets}
     points: list[PointOfSet] = [{"set_id": backups["set_id"], **point} for backups, point in history.points()]
     id_column: Column[PointOfSet] = Column("VM ID", lambda row: row["set_id"], whole=True, wide=len(set_ids) == 1)
-    cli.out.rows(points, (*POINT_COLUMNS, id_column), name="number", empty=f"{found['name']} has no points.")
+    cli.out.rows(points, (*POINT_COLUMNS, id_column), name="number", empty=f"{own_name(found['name'])} has no points.")
     if app_command := resolver.app_command(found["name"]):
         cli.out.hint(f"To restore its app, choose a time from: {app_command}")
     elif found["state"] != "active":
@@ -127,17 +128,19 @@ def create_backup(
     found = find_vm(cli, vm)
     label = label_of(found)
     warnings: list[str] = []
-    with shown_progress(cli, f"backed up {label}") as on_progress:
+    with shown_progress(cli, f"backed up {own_name(label)}") as on_progress:
         point = backups_of(cli).create(found["vm_id"], name=name, on_progress=on_progress, warn=warnings.append)
     for warning in warnings:
         cli.out.warn(warning)
     size = format_size(point["size_bytes"])
-    text = f"Point {point['number']} of {label} is saved as {point['name']}: {size} on {holders_text(point)}"
+    text = f"Point {point['number']} of {own_name(label)} is saved as {point['name']}: {size} on {holders_text(point)}"
     cli.out.result(text, point, POINT_COLUMNS, name="number")
     if app_vm := found["spec"].get("runs_in"):
-        cli.out.remark(f"{label} runs in {app_vm}, so the point has the volumes of all services there.")
+        cli.out.remark(f"{own_name(label)} runs in {own_name(app_vm)}, so the point has the volumes of all services there.")
     if point["holders"] == [node_id_of(found)]:
-        cli.out.warn(f"the backup is only on {holders_text(point)}, which also runs {label}, and would be lost with that node")
+        cli.out.warn(
+            f"the backup is only on {holders_text(point)}, which also runs {own_name(label)}, and would be lost with that node"
+        )
         cli.out.hint(f"Keep a copy elsewhere: formation backup export {label} {point['name']} {label}.backup")
 
 
@@ -170,7 +173,7 @@ def remove_backup(
     else:
         backups, found = resolver.point(history, point, is_exact=True)
         points, what = [found], point_text(backups, found)
-        what += f" for all services in {backups['app_vm']}" if "app_vm" in backups else ""
+        what += f" for all services in {own_name(backups['app_vm'])}" if "app_vm" in backups else ""
     refusal = UsageError(f"this would delete {what}; nothing was deleted", hint="confirm it: --yes")
     if not yes and not is_confirmed(cli, f"Delete {what} permanently?", refusal=refusal, declined="Nothing was deleted."):
         return 1
@@ -181,7 +184,7 @@ def remove_backup(
         return 0
     if not is_removed:
         cli.out.line(f"Point {points[0]['number']} has lost its name. It stays until newer points replace it.")
-        cli.out.hint(f"{backups['name']} would start from it after a failure. To delete it now, remove all points.")
+        cli.out.hint(f"{own_name(backups['name'])} would start from it after a failure. To delete it now, remove all points.")
         return 0
     cli.out.line(f"Deleted {what}")
     if point is None and "app_vm" in backups:

@@ -19,6 +19,7 @@ from formation.cli.framework.output import printable
 from formation.cli.vms.placement import OnlyOn, resolve_only_on_flag
 from formation.client.vms.condition import app_of, running_digest
 from formation.core.errors import UsageError
+from formation.core.own_names import own_name, own_volume
 from formation.core.units import MIB, format_size, parse_duration_s
 
 if TYPE_CHECKING:
@@ -114,6 +115,7 @@ def _restore_in_place(
     no_wait: bool,
     timeout_s: float,
 ) -> int:
+    from formation.apps.engine.origins import origins_of_vm
     from formation.cli.vms.recover import restore_service, start_recovered
     from formation.client.vms.recovery import prepare_recovery
 
@@ -126,16 +128,17 @@ def _restore_in_place(
         if volume["name"] not in disks:
             is_named = volume["name"] in vm["spec"]["named_volumes"]
             effect = "comes from its own newest point, if it has one" if is_named else "will be empty"
-            cli.out.warn(f"volume {volume['name']} is not in the point, so it {effect}")
+            shown = own_volume(volume["name"], origins_of_vm(cli.client, vm))
+            cli.out.warn(f"volume {shown} is not in the point, so it {effect}")
     if running_digest(vm["spec"]) != point["image"]:
-        cli.out.warn(f"{name} keeps its image; it ran {point['image'][:19]} when the point was taken")
+        cli.out.warn(f"{own_name(name)} keeps its image; it ran {point['image'][:19]} when the point was taken")
         if app_of(vm) and backups["set_id"] != vm["vm_id"]:
             cli.out.hint("It also gets that root disk. For a fresh one, run afterwards: formation up --force-recreate")
     if vm["spec"].get("is_app_vm"):
-        cli.out.warn(f"this restores the data of all services in {name}; to restore one, name its VM instead")
+        cli.out.warn(f"this restores the data of all services in {own_name(name)}; to restore one, name its VM instead")
     elif app := app_of(vm):
         cli.out.hint(f"This restores one service. For backups of the whole app: formation app restore {app} --list")
-    effect = f"{name} would restart from {point_text(backups, point)}"
+    effect = f"{own_name(name)} would restart from {point_text(backups, point)}"
     refusal = UsageError(f"{effect}; nothing was changed", hint="confirm it with --yes, or create a new VM with --as NAME")
     if not yes and not is_confirmed(cli, f"{effect}. Its current disks are retained. Continue?", refusal=refusal):
         return 1

@@ -25,6 +25,7 @@ from formation.cli.framework.output import Column, printable
 from formation.client.copies.lookup import time_text
 from formation.client.vms.condition import app_of
 from formation.core.errors import FormationError, NotFoundError
+from formation.core.own_names import own_name
 from formation.core.units import format_count, format_duration, format_size, parse_duration_s, parse_size_bytes
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ TARGET_COLUMNS: tuple[Column[ShownTarget], ...] = (
     Column("LOCATION", lambda row: row["location"]),
     Column("EVERY", lambda row: format_duration(row["schedule"]["every_s"]) if row["schedule"] else ""),
     Column("LAST BACKUP", _last_text),
-    Column("STATE", _state_text, is_message=True),
+    Column("STATE", _state_text),
 )
 CHECK_COLUMNS: tuple[Column[CheckedBackups], ...] = (
     Column("TARGET", lambda row: row["target"]),
@@ -122,7 +123,9 @@ def warn_of_omissions(cli: Cli, app: str = "") -> None:
         shares = [each["name"] for each in spec["shares"] if not each["is_read_only"]]
         omitted += [f"share {name}" for name in shares if not (spec.get("app") and name.startswith("folder-"))]
         if omitted:
-            cli.out.warn(f"only the volumes and folders of apps are backed up, and not {', '.join(omitted)} of {spec['name']}")
+            cli.out.warn(
+                f"only the volumes and folders of apps are backed up, and not {', '.join(omitted)} of {own_name(spec['name'])}"
+            )
     warn_of_left_out(cli, app)
 
 

@@ -30,6 +30,7 @@ from formation.core.errors import EXIT_PENDING, ConflictError, DeniedError, Host
 from formation.core.files.atomic_write import replace_durably, sync_directory
 from formation.core.files.departure import DEPARTURE_FILE_NAME, INVITERS_FILE_NAME
 from formation.core.files.user_file import read_user_text
+from formation.core.own_names import own_name
 from formation.core.units import format_names, parse_duration_s
 
 EXAMPLES = (
@@ -186,7 +187,7 @@ def _leave(cli: Cli, node: LeavingNode, *, timeout_s: float) -> bool:
         moved_count, staying = drain(cli, timeout_s=timeout_s)
         if staying:
             raise ConflictError(
-                f"these VMs would be stranded on this node: {', '.join(sorted(staying))}",
+                f"these VMs would be stranded on this node: {', '.join(map(own_name, sorted(staying)))}",
                 hint="fix the cause, or save (formation disk export) and delete them; "
                 "to stay in the cluster: formation uncordon",
             )

@@ -17,6 +17,7 @@ from formation.cli.framework.command import Yes
 from formation.cli.framework.confirm import is_confirmed
 from formation.client.vms.condition import service_of
 from formation.core.errors import UsageError
+from formation.core.own_names import own_name, own_volume
 
 if TYPE_CHECKING:
     from formation.apps.deploy.removal import Removal
@@ -61,7 +62,6 @@ def take_down(
         return _preview(project, removal)
     if not (yes or is_removal_confirmed(cli, removal, project.origin, asks_about_volumes=False)):
         return 1
-    cli.names.read_now()
     with live_progress(cli, project.name) as on_progress:
         report = Reporter(on_progress)
         with stopping_within(session, names, stop_timeout_of(timeout), report):
@@ -99,8 +99,10 @@ def remove_stopped(
     removal = narrowed(prepare_removal(project.session, volumes=volumes, is_whole=False), names, only_anonymous=True)
     if project.is_dry_run or not names:
         return _preview(project, removal)
-    refusal = UsageError(f"this would remove {', '.join(removal.vms)}; nothing was changed", hint="confirm it with -f")
-    if not (force or yes or is_confirmed(cli, f"Remove {', '.join(removal.vms)}?", refusal=refusal)):
+    refusal = UsageError(
+        f"this would remove {', '.join(map(own_name, removal.vms))}; nothing was changed", hint="confirm it with -f"
+    )
+    if not (force or yes or is_confirmed(cli, f"Remove {', '.join(map(own_name, removal.vms))}?", refusal=refusal)):
         return 1
     if not (yes or is_removal_confirmed(cli, removal, project.origin, asks_about_volumes=False)):
         return 1
@@ -110,6 +112,12 @@ def remove_stopped(
 
 
 def _preview(project: Project, removal: Removal) -> int:
-    parts = [*removal.vms, *(f"volume {name}" for name in removal.deleted_volumes), *removal.losses]
+    from formation.apps.planning.origins import describe_loss
+
+    parts = [
+        *map(own_name, removal.vms),
+        *(f"volume {own_volume(name, removal.observed.origins)}" for name in removal.deleted_volumes),
+        *(describe_loss(loss, removal.observed) for loss in removal.losses),
+    ]
     project.cli.out.remark(f"This would delete {', '.join(parts)}." if parts else "There is nothing to remove.")
     return 0

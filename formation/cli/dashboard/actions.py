@@ -11,7 +11,6 @@ from formation.api.dashboard import Action, Link, Result
 from formation.apps.backups.listing import ListedBackup
 from formation.apps.clones.record import describe_expiry
 from formation.apps.deploy.proposal import AppPlan
-from formation.apps.engine.origins import origins_of_services
 from formation.apps.engine.progress import AppProgress
 from formation.apps.updates.control import OTHER_DATA
 from formation.apps.updates.status import UpdateStatus
@@ -54,9 +53,7 @@ class Actions:
         }
         if (kind := self._action["kind"]) != "deploy":
             self._apps.get(self._name)
-        result = handlers[kind]()
-        result["text"] = self._channel.names.reword(result["text"])
-        return result
+        return handlers[kind]()
 
     def _restart(self) -> Result:
         restarted = self._apps.restart(self._name, self._services, on_progress=self._channel.report)
@@ -145,7 +142,6 @@ class Actions:
     def _without_access(self, plan: AppPlan, command: str) -> AppPlan:
         """Drop the optional permissions, turn empty host folders into volumes, and raise if the plan still needs access."""
         plan = plan.unconfirmed()
-        self._channel.names.add(plan.origins)
         paths = [*(each.source for each in (plan.folders.offers if plan.folders else ())), *plan.outside_paths]
         permissions = [need.permission for need in plan.access.granted] if plan.access else []
         _refuse_access(self._name, [*map(str, paths), *permissions], command)
@@ -156,7 +152,7 @@ class Actions:
         shown = plan.as_dict(can_confirm=True)
         for warning in plan.access.warnings if plan.access else ():
             self._channel.warn(warning)
-        lines = list(plan_lines(shown | {"questions": []}, color=False, reword=self._channel.names.reword))
+        lines = list(plan_lines(shown | {"questions": []}, color=False, origins=plan.origins))
         self._channel.confirm(title, verb=verb, plan=lines, cautions=shown["questions"])
 
     def _apply(self, plan: AppPlan) -> Result:
@@ -173,7 +169,6 @@ class Actions:
 
     def _restore(self) -> Result:
         plan = self._apps.plan_restore(self._name, at=self._chosen_backup()["at"])
-        self._channel.names.add(origins_of_services(self._name, plan.found.backup.release.services))
         needs = [*(each.share for each in plan.folders.offers), *(need.permission for need in plan.access.granted)]
         _refuse_access(self._name, needs, "app restore")
         when = f"{_local_time('%F %T %Z', plan.taken_ms)}, {format_duration((now_ms() - plan.taken_ms) / 1000)} ago"

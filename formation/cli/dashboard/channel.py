@@ -12,7 +12,6 @@ from collections.abc import Mapping, Sequence
 from formation.api.dashboard import Failure, Question
 from formation.apps.engine.progress import AppProgress
 from formation.cli.framework.terminal_text import without_sequences
-from formation.compose.own_names import OwnNames
 from formation.core.errors import FormationError, InterruptedByUserError
 
 TEXT_LENGTH_MAX = 2000
@@ -23,7 +22,6 @@ class Channel:
     """The process ends when its input does, so it never outlives the node or the browser that it reads for."""
 
     def __init__(self) -> None:
-        self.names = OwnNames()
         self._lock = threading.Lock()
         self._answers: queue.Queue[str] = queue.Queue(maxsize=1)
         self._waiting = ""
@@ -36,7 +34,7 @@ class Channel:
 
     def report(self, progress: AppProgress) -> None:
         """Pass on an operation's progress, without the repetitions of a wait."""
-        text = self.names.reword(shortened(str(progress)))
+        text = shortened(str(progress))
         if progress.kind == "waiting" and text == self._waiting:
             return
         self._waiting = text if progress.kind == "waiting" else ""
@@ -48,14 +46,13 @@ class Channel:
 
     def confirm(self, title: str, *, verb: str, plan: Sequence[str] = (), cautions: Sequence[str] = ()) -> None:
         """Ask the owner, and raise `InterruptedByUserError` unless the answer is yes."""
-        plan, cautions = (list(map(self.names.reword, texts)) for texts in (plan, cautions))
-        self.send({"question": Question(title=title, plan=plan, cautions=cautions, verb=verb)})
+        self.send({"question": Question(title=title, plan=list(plan), cautions=list(cautions), verb=verb)})
         if self._answers.get() != CONFIRMATION:
             raise InterruptedByUserError("cancelled; nothing was changed", hint="")
 
     def failure(self, error: FormationError) -> Failure:
         """Return an error as the page shows it."""
-        return Failure(code=error.code, message=self.names.reword(error.message), hint=error.hint)
+        return Failure(code=error.code, message=error.message, hint=error.hint)
 
     def _read_answers(self) -> None:
         for line in sys.stdin:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from threading import Thread
 from typing import Any, NoReturn
 
@@ -50,13 +50,10 @@ class Watch:
         all_drills = api.fetch(GET_STATUS).get("drills", ())
         drills = [row for row in all_drills if (row["owner"], row["app"]) == (record.owner, record.name)]
         releases = app_history(record, resume=resume_command(api, record))
-        reword = self._channel.names.reword
-        if updates.last is not None:
-            updates = msgspec.structs.replace(updates, last=replace(updates.last, text=reword(updates.last.text)))
         return {
             "services": [each["name"] for each in status["services"]],
             "clone": status["clone"],
-            "releases": [each | {"reason": reword(each["reason"])} for each in releases],
+            "releases": releases,
             "drills": drills,
             "updates": msgspec.to_builtins(updates) | {"policy": str(updates.policy or "")},
             "compose": stored_compose(record.name) if self._shows_files and may_paste(record) else "",
@@ -78,11 +75,11 @@ class Watch:
     def _backups(self) -> dict[str, Any]:
         warnings: list[str] = []
         rows = sorted(self._cloud.apps.list_backups(self._app, warn=warnings.append), key=lambda row: -row["taken_ms"])
-        reword, shown = self._channel.names.reword, []
+        shown = []
         for row in rows[:BACKUP_COUNT_MAX]:
-            summary = reword("; ".join(filter(None, (row["contents"], *row["warnings"]))))
+            summary = "; ".join(filter(None, (row["contents"], *row["warnings"])))
             shown.append({**row, "summary": summary, "is_at_target": row["source"] != CLUSTER})
-        return {"rows": shown, "warnings": list(map(reword, warnings))}
+        return {"rows": shown, "warnings": warnings}
 
     def _follow_log(self) -> None:
         while True:

@@ -6,11 +6,9 @@ import json
 import os
 import sys
 from base64 import urlsafe_b64encode
-from functools import partial
 from pathlib import Path
 
 from formation.api.dashboard import Assignment, Result
-from formation.apps.engine.origins import read_origins
 from formation.cli.dashboard.channel import Channel
 from formation.client.cloud import Cloud
 from formation.client.keystore import Keystore
@@ -25,7 +23,6 @@ def carry_out(assignment: Assignment, channel: Channel) -> Result:
     if signer.account_id != place["account"]:
         raise DeniedError(f"{place['key_file']} is now the key of another account", hint="sign in again: formation dashboard")
     cloud = Cloud(Client(assignment["socket"]), lambda: signer)
-    channel.names.read_from(partial(read_origins, cloud.api, signer.account_id))
     if action := assignment.get("action"):
         from formation.cli.dashboard.actions import Actions
 

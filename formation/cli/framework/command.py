@@ -7,7 +7,7 @@ signature that typer sees, and builds the `Cli` from their values.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import wraps
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
@@ -19,7 +19,7 @@ from formation.cli.framework.index import ALIASES, CONTENTS, HELP_NAMES
 from formation.cli.framework.leading_options import LEADING_OPTIONS
 from formation.cli.framework.output import Format, ProgressForm
 from formation.cli.framework.plain_values import PlainCommand, PlainGroup, TrailingArgsCommand
-from formation.core.errors import FormationError, InterruptedByUserError, UnavailableError, UsageError
+from formation.core.errors import UsageError
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -208,28 +208,11 @@ def _with_options(function: Callable[..., Any], options: Sequence[tuple[str, Any
         given = dict.fromkeys(name for name, _, _ in (*_FORWARDED, *_CONTEXT, *_COMMON, *_OUTPUT))
         # A command without the output options may have a `quiet` of its own.
         given |= {name: values.pop(name, None) for name, _, _ in options}
-        cli = _cli_of(given)
-        cli.names.keep(_typed_words(values.values()))
-        try:
-            return function(cli, **values)
-        except FormationError as error:
-            if isinstance(error, UnavailableError | InterruptedByUserError):
-                # Another request would only delay the message.
-                cli.names.read_from(dict)
-            error.message = cli.out.reword(error.message)
-            raise
+        return function(_cli_of(given), **values)
 
     del call.__dict__["__wrapped__"]
     _declare(call, [*own, *added])
     return call
-
-
-def _typed_words(values: Iterable[object]) -> Iterator[str]:
-    for value in values:
-        if isinstance(value, str):
-            yield value.partition(":")[0]
-        elif isinstance(value, list):
-            yield from _typed_words(value)
 
 
 def _cli_of(given: dict[str, Any]) -> Cli:

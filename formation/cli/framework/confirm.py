@@ -15,7 +15,7 @@ def is_confirmed(cli: Cli, question: str, *, refusal: UsageError | None, decline
         if refusal is None:
             return True
         raise refusal
-    if typer.confirm(printable_lines(cli.out.reword(question)), err=True):
+    if typer.confirm(printable_lines(question), err=True):
         return True
     cli.out.remark(declined)
     return False

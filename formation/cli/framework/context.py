@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from formation.cli.framework.output import Format, Printer, ProgressForm
-from formation.compose.own_names import Origins, OwnNames
 from formation.core.errors import UsageError
 
 if TYPE_CHECKING:
@@ -41,8 +40,6 @@ class Cli:
     color: str = "auto"
     may_lack_config: bool = False
     """Allow the configuration file to be missing even if it was named, because this command creates it."""
-    names: OwnNames = field(default_factory=OwnNames, compare=False)
-    """Rewrites the messages about apps. Copies of this object share it."""
 
     @cached_property
     def settings(self) -> dict[str, Value]:
@@ -77,7 +74,6 @@ class Cli:
             crops=self.crops,
             progress=self.progress,
             color=self.color,
-            names=self.names,
         )
 
     @cached_property
@@ -130,14 +126,7 @@ class Cli:
         from formation.client.node import Client
 
         trace = self.out.trace if self.is_verbose else None
-        client = Client(self.address, find_signer=self.signer, trace=trace, may_ask=self.may_ask)
-        self.names.read_from(partial(self._read_origins, client))
-        return client
-
-    def _read_origins(self, client: Client) -> Origins:
-        from formation.apps.engine.origins import read_origins
-
-        return read_origins(client, self.keystore.account_id())
+        return Client(self.address, find_signer=self.signer, trace=trace, may_ask=self.may_ask)
 
     @cached_property
     def address(self) -> str:

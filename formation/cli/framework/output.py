@@ -14,7 +14,6 @@ from typing import Any, Generic, Literal, TextIO, TypeVar
 from formation.cli.framework.encoding import is_utf8
 from formation.cli.framework.terminal_text import NON_ASCII_CONTROLS, printable_lines
 from formation.cli.framework.terminal_text import printable as printable
-from formation.compose.own_names import OwnNames
 from formation.core.errors import UsageError
 
 # Longer cells, such as reasons and port lists, are truncated except with `-o wide`.
@@ -91,8 +90,6 @@ class Column(Generic[Shown]):
     """The title in release 0.1.0, if it differs. CSV and piped tables keep it for scripts, and `--columns` accepts both."""
     released_text: Callable[[Shown], str] | None = None
     """Replaces `text` in CSV and piped tables, if scripts rely on fewer possible values."""
-    is_message: bool = False
-    """The text is a sentence for people, so it gets the owner's names as other messages do."""
 
     def for_scripts(self) -> Column[Shown]:
         """Return the column as CSV and piped tables show it."""
@@ -112,7 +109,6 @@ class Printer:
         crops: bool = True,
         progress: ProgressForm = "auto",
         color: str = "auto",
-        names: OwnNames | None = None,
         stdout: TextIO | None = None,
         stderr: TextIO | None = None,
     ) -> None:
@@ -121,7 +117,6 @@ class Printer:
         self.quiet = quiet
         self.headers = headers
         self.progress = progress
-        self._names = names or OwnNames()
         self._wanted = columns
         self._crops = crops and format_ is not Format.WIDE
         self._stdout = stdout or sys.stdout
@@ -144,14 +139,6 @@ class Printer:
         """Whether `--columns` was given."""
         return bool(self._wanted)
 
-    def reword(self, text: str) -> str:
-        """Return a message with the owner's names in place of generated ones, unless a program may read it."""
-        is_for_program = self.format not in (Format.TABLE, Format.WIDE) or self.progress == "json"
-        return text if is_for_program else self._names.reword(text)
-
-    def _reworded(self, column: Column[Shown]) -> Column[Shown]:
-        return replace(column, text=lambda row: self.reword(column.text(row))) if column.is_message else column
-
     def rows(self, rows: Sequence[Shown], columns: Sequence[Column[Shown]], *, name: str, empty: str = "") -> None:
         """Print a list. `name` is the key of each row's id; `empty` goes to stderr instead of an empty table."""
         if self.quiet or self.format is Format.NAME:
@@ -169,7 +156,7 @@ class Printer:
         elif not rows:
             self.remark(empty)
         else:
-            shown = [self._reworded(c) for c in self._chosen(columns) if self.format is Format.WIDE or not c.wide]
+            shown = [c for c in self._chosen(columns) if self.format is Format.WIDE or not c.wide]
             shown = shown if self._stdout.isatty() else [c.for_scripts() for c in shown]
             layout = rich_table_lines if self._stdout.isatty() and len(rows) <= RICH_ROW_COUNT_MAX else table_lines
             for line in layout(rows, shown, headers=self.headers, color=self.color_out, crop=self._crops):
@@ -188,13 +175,13 @@ class Printer:
         elif self.format is Format.CSV:
             self._csv([row], columns)
         else:
-            for line in record_lines(row, [self._reworded(c) for c in columns], color=self.color_out):
+            for line in record_lines(row, columns, color=self.color_out):
                 self.styled_line(line)
 
     def result(self, text: str, row: Shown, columns: Sequence[Column[Shown]] = (), *, name: str) -> None:
         """Print the outcome of a change: a sentence for people, and the record for programs."""
         if self.is_for_people:
-            self.sentence(text)
+            self.line(text)
         else:
             self.record(row, columns, name=name)
 
@@ -222,10 +209,6 @@ class Printer:
         """Print one line of the result, without control characters."""
         self.styled_line(printable_lines(text))
 
-    def sentence(self, text: str) -> None:
-        """Print a line of the result that is a message for people."""
-        self.line(self.reword(text))
-
     def styled_line(self, text: str, *, is_error: bool = False) -> None:
         """Print a line that contains the codes of `paint`. The caller must have made all other text `printable`."""
         stream = self._stderr if is_error else self._stdout
@@ -235,12 +218,12 @@ class Printer:
     def remark(self, text: str) -> None:
         """Print a message on stderr, unless -q is given."""
         if text and not self.quiet:
-            self._write_stderr(printable_lines(self.reword(text)))
+            self._write_stderr(printable_lines(text))
 
     def warn(self, text: str) -> None:
         """Print a warning on stderr, unless -q is given."""
         if not self.quiet:
-            self._write_stderr(f"{paint('Warning:', 'yellow', color=self.color_err)} {printable(self.reword(text))}")
+            self._write_stderr(f"{paint('Warning:', 'yellow', color=self.color_err)} {printable(text)}")
 
     def trace(self, text: str) -> None:
         """Print a line of --verbose output."""

@@ -21,6 +21,7 @@ from formation.api.vms import ShownVm
 from formation.cli.framework.context import Cli
 from formation.client.vms.condition import label_of
 from formation.core.errors import FormationError, UsageError
+from formation.core.own_names import own_name
 
 # Ctrl-], as in telnet and virsh. Shells and editors do not use it.
 DETACH_KEY = b"\x1d"
@@ -53,7 +54,7 @@ def attach_to_service(cli: Cli, vm: ShownVm, *, has_terminal: bool) -> None:
         if _attach(cli, vm, session.write, advice=f"Press Ctrl-{']' if is_raw else 'D'} to detach.", is_raw=is_raw):
             session.send(Kind.END)
             if any(frame.kind is Kind.EXIT and frame.data[0] for frame in session.frames()):
-                raise FormationError(f"{label_of(vm)} did not get all of the input", hint="formation compose ps")
+                raise FormationError(f"{own_name(label_of(vm))} did not get all of the input", hint="formation compose ps")
 
 
 def _attach(cli: Cli, vm: ShownVm, send: Callable[[bytes], object], *, advice: str, is_raw: bool) -> bool:
@@ -66,8 +67,10 @@ def _attach(cli: Cli, vm: ShownVm, send: Callable[[bytes], object], *, advice: s
     reader.start()
     while not opened.wait(_POLL_S):
         if not ended.empty():
-            raise ended.get() or FormationError(f"the console of {name} closed immediately", hint=f"formation vm show {name}")
-    cli.out.remark(f"Connected to {name}. {advice}")
+            raise ended.get() or FormationError(
+                f"the console of {own_name(name)} closed immediately", hint=f"formation vm show {name}"
+            )
+    cli.out.remark(f"Connected to {own_name(name)}. {advice}")
     try:
         with raw_terminal(sys.stdin.fileno()) if is_raw else nullcontext():
             has_detached = _copy_keys(send, ended, is_raw=is_raw)
@@ -75,7 +78,7 @@ def _attach(cli: Cli, vm: ShownVm, send: Callable[[bytes], object], *, advice: s
         sys.stderr.write("\r\n")
     if not has_detached and (error := ended.get()) is not None:
         raise error
-    cli.out.remark(f"Detached from {name}.")
+    cli.out.remark(f"Detached from {own_name(name)}.")
     return has_detached
 
 

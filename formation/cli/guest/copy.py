@@ -15,6 +15,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.guest.exec import run_in_guest
 from formation.client.vms.condition import label_of
 from formation.client.vms.guest import Guest
+from formation.core.own_names import own_name
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +54,7 @@ def opened_guest(cli: Cli, vm: ShownVm, *, user: str = "") -> Iterator[Guest]:
                         cli.client,
                         cli.signer(),
                         vm_id,
-                        on_tick=lambda _: progress.tick(f"{label_of(vm)} to boot", started_s),
+                        on_tick=lambda _: progress.tick(f"{own_name(label_of(vm))} to boot", started_s),
                         is_in_use=partial(has_one_off, running_guest(cli, vm_id)),
                     )
                 )

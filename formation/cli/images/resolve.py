@@ -21,6 +21,7 @@ from formation.cli.images.lookup import look_up_image, report_builder
 from formation.client.vms.condition import label_of
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UsageError
 from formation.core.model.images.origin import is_own, origin_text
+from formation.core.own_names import own_name
 
 if TYPE_CHECKING:
     from formation.api.vms import ShownVm
@@ -95,7 +96,7 @@ def _by_bare_name(cli: Cli, session: ImageSession, reference: str, name: str, vm
     if owners is None:
         builder = next((each["handle"] or each["account"] for each in image["builders"]), "")
         raise ConflictError(
-            f"cannot update {label_of(vm)}: you have no image named {name}, and {origin_text(image)}",
+            f"cannot update {own_name(label_of(vm))}: you have no image named {name}, and {origin_text(image)}",
             hint=f"build your own, or name that one: --image {f'{builder}/{name}' if builder else image['digest'][:19]}",
         )
     if not is_own(image) or image["digest"] == owners["digest"]:
@@ -104,7 +105,7 @@ def _by_bare_name(cli: Cli, session: ImageSession, reference: str, name: str, vm
         # The VM already runs this manager's builds.
         return image
     raise ConflictError(
-        f"cannot update {label_of(vm)}: both you and its owner have an image named {name}",
+        f"cannot update {own_name(label_of(vm))}: both you and its owner have an image named {name}",
         hint=f"name one: --image {account}/{name} or --image {vm['owner']}/{name}",
     )
 

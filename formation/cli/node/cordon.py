@@ -15,6 +15,7 @@ from formation.client.vms.containers import app_vm_name
 from formation.core.errors import ConflictError, NotFoundError, QuorumError
 from formation.core.failover import HANDED_OVER
 from formation.core.model.workload.reasons import NO_TARGET_YET, reports_move_with_restart
+from formation.core.own_names import own_name
 from formation.core.units import format_duration, format_names, parse_duration_s
 
 CORDON_EXAMPLES = ("formation cordon             accept no new VMs; existing ones stay",)
@@ -93,7 +94,7 @@ def drain(cli: Cli, *, timeout_s: float) -> tuple[int, dict[str, str]]:
         what = f"remain on {node['name']}" if moving else "have not started on their new nodes"
         names = moving or starting
         raise QuorumError(
-            f"VMs {what} after {format_duration(timeout_s)}: {', '.join(names)}",
+            f"VMs {what} after {format_duration(timeout_s)}: {', '.join(map(own_name, names))}",
             hint=f"formation vm why {names[0]}   or undo the drain: formation uncordon",
         )
     staying = {vm["spec"]["name"]: vm["stays"] for vm in vms if vm["stays"]}
@@ -121,7 +122,7 @@ class _DrainProgress:
     def report(self, vms: list[ShownVm]) -> None:
         """Print what is new."""
         for vm in vms:
-            vm_id, name = vm["vm_id"], vm["spec"]["name"]
+            vm_id, name = vm["vm_id"], own_name(vm["spec"]["name"])
             if vm["stays"] or not (vm_id in self._phases_before or node_id_of(vm) == self._node_id):
                 continue
             if vm["reason"].startswith(NO_TARGET_YET):
@@ -159,7 +160,7 @@ class _DrainProgress:
             if vm["vm_id"] in self._restarting and vm["phase"] == "failed":
                 name = vm["spec"]["name"]
                 raise ConflictError(
-                    f"{name} has its disks on {vm['node']}, but did not start there: {vm['reason']}",
+                    f"{own_name(name)} has its disks on {vm['node']}, but did not start there: {vm['reason']}",
                     hint=f"fix the cause, then: formation vm start {name}",
                 )
 

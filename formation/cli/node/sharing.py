@@ -20,6 +20,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.node.command import group
 from formation.core.errors import EXIT_PENDING, ConflictError, UsageError
+from formation.core.own_names import own_name
 from formation.core.units import GIB, MIB
 
 _UNLIMITED = "unlimited"
@@ -136,11 +137,11 @@ def evict_vms(
     results: dict[str, EvictionResult] = {}
     for vm in found:
         if vm["phase"] == "running":
-            cli.out.remark(f"Trying to migrate {vm['spec']['name']}")
+            cli.out.remark(f"Trying to migrate {own_name(vm['spec']['name'])}")
         results[vm["vm_id"]] = _request(cli, vm["vm_id"], "move")
     unmovable = [vm for vm in found if results[vm["vm_id"]]["outcome"] == "unmovable"]
     if unmovable:
-        names = ", ".join(vm["spec"]["name"] for vm in unmovable)
+        names = ", ".join(own_name(vm["spec"]["name"]) for vm in unmovable)
         refusal = UsageError(f"not evicted: {names}", hint="to stop what cannot move and keep its disks here: --yes")
         question = f"Stop {names} and keep the disks on this node?"
         if not yes and not is_confirmed(cli, question, refusal=refusal, declined=f"Not evicted: {names}."):
@@ -179,7 +180,7 @@ def _find(cli: Cli, wanted: str, candidates: list[ShownVm]) -> ShownVm:
 
 def _request(cli: Cli, vm_id: str, action: str) -> EvictionResult:
     result = cli.client.post(EVICT_VM, body={"vm": vm_id, "action": action})
-    name = result["name"] or result["vm_id"]
+    name = own_name(result["name"]) or result["vm_id"]
     texts = {
         "moved": f"{name} is evicted, and has moved to {result['node']}",
         "stopped": f"{name} is evicted and stopped; its disks stay on {result['node']}",

@@ -19,6 +19,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.client.vms.condition import copy_count
 from formation.core.errors import NotFoundError
+from formation.core.own_names import own_name
 
 grant_group = root_group("grant")
 GRANT_COLUMNS: tuple[Column[ShownGrant], ...] = (
@@ -89,7 +90,10 @@ def transfer(cli: Cli, vm_: Name, account: Account, yes: Yes = False) -> int:
 
 def _warn_of_backups(cli: Cli, vm: ShownVm) -> None:
     if app_vm := vm["spec"].get("runs_in"):
-        cli.out.warn(f"{vm['spec']['name']} will leave {app_vm} and its backups, and restart from its image in a VM of its own")
+        cli.out.warn(
+            f"{own_name(vm['spec']['name'])} will leave {own_name(app_vm)} and its backups, "
+            "and restart from its image in a VM of its own"
+        )
         cli.out.hint(f"To keep the files that it has changed, transfer a clone: formation vm clone {vm['spec']['name']} NAME")
         return
     try:
@@ -98,7 +102,9 @@ def _warn_of_backups(cli: Cli, vm: ShownVm) -> None:
         points = []
     if points or copy_count(vm):
         name = vm["spec"]["name"]
-        cli.out.warn(f"the backups of {name} go with it, and the new owner can read the data and the secrets that they contain")
+        cli.out.warn(
+            f"the backups of {own_name(name)} go with it, and the new owner can read the data and the secrets that they contain"
+        )
         cli.out.hint(f"To prevent that, first run: formation vm update {name} --copies 0; formation backup remove {name}")
 
 

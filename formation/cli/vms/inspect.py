@@ -19,6 +19,7 @@ from formation.cli.framework.output import Column
 from formation.client.vms.condition import label_of
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UsageError
 from formation.core.model.workload.sleep import SLEEPING
+from formation.core.own_names import own_name
 from formation.core.units import parse_duration_s
 
 _PHASES = {"ready": "running"} | {phase: phase for phase in ("running", SLEEPING, "paused", "stopped", "failed")}
@@ -65,7 +66,7 @@ def wait_for_vms(
                 raise
             cli.out.remark(f"{wanted} is {for_}")
         else:
-            cli.out.remark(f"{label_of(found)} is {for_}")
+            cli.out.remark(f"{own_name(label_of(found))} is {for_}")
 
 
 def wait_until(cli: Cli, vm: ShownVm, condition: str, *, timeout_s: float) -> None:
@@ -112,7 +113,7 @@ def show_ports(
     found = find_vm(cli, vm)
     rows = [{"guest": guest, "address": endpoint} for endpoint, guest in port_endpoints(found["status"])]
     if not port:
-        cli.out.rows(rows, PORT_COLUMNS, name="address", empty=f"{label_of(found)} publishes no ports.")
+        cli.out.rows(rows, PORT_COLUMNS, name="address", empty=f"{own_name(label_of(found))} publishes no ports.")
         return
     wanted = port if "/" in port else f"{port}/tcp"
     for row in rows:
@@ -120,7 +121,7 @@ def show_ports(
             cli.out.result(row["address"], row, PORT_COLUMNS, name="address")
             return
     raise NotFoundError(
-        f"{label_of(found)} does not publish {wanted}",
+        f"{own_name(label_of(found))} does not publish {wanted}",
         hint=f"it publishes {', '.join(row['guest'] for row in rows) or 'nothing'}; see formation vm update --publish",
     )
 

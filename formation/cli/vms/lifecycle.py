@@ -30,6 +30,7 @@ from formation.client.vms.condition import STARTING_PHASES, app_of, is_standby, 
 from formation.client.vms.containers import app_vm_name, check_has_no_containers, is_app_vm, with_inherited
 from formation.core.errors import EXIT_PENDING, ConflictError
 from formation.core.model.workload.sleep import SLEEPING
+from formation.core.own_names import own_name, own_volumes
 from formation.core.units import parse_duration_s
 from formation.releases import Capability
 
@@ -143,7 +144,7 @@ def resume_vm(cli: Cli, vms: Names, no_wait: NoWait = False, timeout: Timeout = 
         if vm["phase"] not in ("paused", "running") and not is_standby(vm):
             name = label_of(vm)
             raise ConflictError(
-                f"cannot resume {name}: it is {vm['phase']}, not paused",
+                f"cannot resume {own_name(name)}: it is {vm['phase']}, not paused",
                 hint=f"start it instead: formation vm start {name}",
             )
     return _change_each(cli, vms, "running", no_wait=no_wait, timeout=timeout)
@@ -170,11 +171,11 @@ def _sleep_or_wake(cli: Cli, vm: ShownVm, action: Literal["sleep", "wake"]) -> N
     from formation.client.vms.sleep import request_sleep_action
 
     if is_standby(vm):
-        cli.out.remark(f"{label_of(vm)} is on standby")
+        cli.out.remark(f"{own_name(label_of(vm))} is on standby")
         return
     note_whole_vm(cli, vm)
     changed = request_sleep_action(cli.client, vm["vm_id"], action, permit=cli.permit(f"vm.{action}", vm["vm_id"]))
-    print_vm(cli, changed, f"{label_of(vm)} is {shown_phase(changed)}")
+    print_vm(cli, changed, f"{own_name(label_of(vm))} is {shown_phase(changed)}")
 
 
 @command(
@@ -212,7 +213,7 @@ def delete_vm(
     deleted_ids = {vm["vm_id"] for vm in found}
     for vm in filter(is_app_vm, found):
         check_has_no_containers(vm, (each for each in cli.client.fetch(LIST_VMS) if each["vm_id"] not in deleted_ids))
-    names = ", ".join(label_of(vm) for vm in found)
+    names = ", ".join(own_name(label_of(vm)) for vm in found)
     if not (yes or force) and cli.is_interactive():
         kept = " except named volumes" if any(map(named_volumes, found)) else ""
         if not typer.confirm(f"Delete {names} with all data{kept}?", err=True):
@@ -225,7 +226,7 @@ def delete_vm(
         if running or not can_retain_disks(cli):
             vm = (running or with_disks)[0]
             raise ConflictError(
-                f"{label_of(vm)} is {shown_phase(vm)}; nothing was deleted", hint="delete it with its disks: --yes"
+                f"{own_name(label_of(vm))} is {shown_phase(vm)}; nothing was deleted", hint="delete it with its disks: --yes"
             )
     status = 0
     for vm in found:
@@ -246,11 +247,13 @@ def delete_vm(
 def _say_what_is_kept(cli: Cli, vm: ShownVm, event: VmDeleted) -> None:
     if app_vm_name(vm):
         if added := sorted({each["name"] for each in vm["spec"]["volumes"]}.difference(vm["spec"]["named_volumes"])):
-            cli.out.remark(f"These volumes stay in {app_vm_name(vm)}: {', '.join(added)}")
+            cli.out.remark(f"These volumes stay in {own_name(app_vm_name(vm))}: {', '.join(added)}")
     elif event.retains_disks and may_have_disks(vm):
         cli.out.remark(RETAINED_TEXT)
-    if named_volumes := ", ".join(vm["spec"].get("named_volumes") or ()):
-        cli.out.remark(f"Named volumes are kept: {named_volumes}")
+    if named_volumes := vm["spec"].get("named_volumes"):
+        from formation.apps.engine.origins import origins_of_vm
+
+        cli.out.remark(f"Named volumes are kept: {own_volumes(named_volumes, origins_of_vm(cli.client, vm))}")
     if not app_vm_name(vm) and (backups := outliving_text(vm)):
         cli.out.remark(backups)
 
@@ -312,13 +315,13 @@ def _change_each(cli: Cli, wanted: list[str], phase: str, *, no_wait: bool, time
             vm = find_vm(cli, vm["vm_id"])
         spec = vm["spec"]
         if is_standby(vm) and (phase == "paused" or spec["desired"] == phase):
-            cli.out.remark(f"{label_of(vm)} is on standby")
+            cli.out.remark(f"{own_name(label_of(vm))} is on standby")
             return 0
         if shown_phase(vm) == SLEEPING and spec["desired"] == phase == "running" and not is_restart:
             _sleep_or_wake(cli, vm, "wake")
             return 0
         if vm["phase"] == phase and spec["desired"] == phase and not is_restart:
-            cli.out.remark(f"{label_of(vm)} is already {phase}")
+            cli.out.remark(f"{own_name(label_of(vm))} is already {phase}")
             if not cli.out.is_for_people:
                 cli.out.record(vm, VM_FIELDS, name="vm_id")
             return 0
@@ -341,7 +344,7 @@ def _await_container(cli: Cli, vm: ShownVm, *, no_wait: bool, timeout_s: float) 
 
     if not (no_wait or vm["spec"].get("job")):
         vm = await_phase(cli.client, vm["vm_id"], "running", timeout_s=timeout_s)
-    print_vm(cli, vm, f"{label_of(vm)} is {shown_phase(vm)}")
+    print_vm(cli, vm, f"{own_name(label_of(vm))} is {shown_phase(vm)}")
     return EXIT_PENDING if no_wait else 0
 
 
@@ -378,5 +381,5 @@ def _submit(
     changed = follow_change(cli, vm, event, no_wait=no_wait, timeout_s=timeout_s)
     if is_silent:
         return 0
-    print_vm(cli, changed, f"{label_of(vm)} {'accepted' if no_wait else f'is {state}' if state else 'has started'}")
+    print_vm(cli, changed, f"{own_name(label_of(vm))} {'accepted' if no_wait else f'is {state}' if state else 'has started'}")
     return EXIT_PENDING if no_wait else 0

@@ -20,6 +20,7 @@ from formation.cli.framework.context import Cli
 from formation.client.vms.condition import label_of, node_id_of
 from formation.core.errors import ConflictError, FormationError, InterruptedByUserError, QuorumError
 from formation.core.model.workload.reasons import reports_arrival
+from formation.core.own_names import own_name
 from formation.core.units import format_duration, parse_duration_s
 
 # The target reports the migration as soon as the VM runs. The report needs one consensus round and one poll.
@@ -59,7 +60,7 @@ def migrate_vm(
         found = find_vm(cli, found["app_vm"]["vm_id"])
     label, vm_id = label_of(found), found["vm_id"]
     if not found["placement"]:
-        raise ConflictError(f"{label} has not been placed on a node yet", hint=f"formation vm why {label}")
+        raise ConflictError(f"{own_name(label)} has not been placed on a node yet", hint=f"formation vm why {label}")
     permit = cli.permit("vm.migrate", named_id, from_node=node_id_of(found), to_node=find_node_id(cli, to))
     is_stopped, began_s = found["spec"]["desired"] == "stopped", time.monotonic()
     target = _wait(cli, named, {"to": to, "permit": urlsafe_b64encode(permit).decode()}, timeout_s=timeout_s)
@@ -71,7 +72,7 @@ def migrate_vm(
     named = moved if named_id == vm_id else find_vm(cli, named_id)
     is_stopped = is_stopped or named["spec"]["desired"] == "stopped"
     state = "stopped" if is_stopped else "starting" if named["phase"] == "booting" else "running"
-    print_vm(cli, named, f"{label_of(named)} is {state} on {target['node']}")
+    print_vm(cli, named, f"{own_name(label_of(named))} is {state} on {target['node']}")
     if cli.out.is_for_people and reports_arrival(reason := moved["reason"]):
         cli.out.remark(f"{reason[:1].upper()}{reason[1:]}.")
 
@@ -92,12 +93,14 @@ def _wait(cli: Cli, vm: ShownVm, body: dict[str, str], *, timeout_s: float) -> M
     try:
         with Progress(cli.out) as progress:
             while thread.is_alive() and time.monotonic() < began_s + timeout_s:
-                progress.tick(f"{label} to migrate", began_s)
+                progress.tick(f"{own_name(label)} to migrate", began_s)
                 thread.join(FRAME_S)
     except KeyboardInterrupt as exc:
         raise InterruptedByUserError("interrupted; the migration continues", hint=f"formation vm show {label}") from exc
     if not responses:
-        raise QuorumError(f"{label} is still migrating after {format_duration(timeout_s)}", hint=f"formation vm show {label}")
+        raise QuorumError(
+            f"{own_name(label)} is still migrating after {format_duration(timeout_s)}", hint=f"formation vm show {label}"
+        )
     if isinstance(responses[0], FormationError):
         raise responses[0]
     return responses[0]

@@ -14,6 +14,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.client.vms.condition import label_of
 from formation.core.errors import ConflictError
+from formation.core.own_names import own_name
 
 OnlyOn = Annotated[
     list[str] | None,
@@ -41,7 +42,7 @@ def print_placement(cli: Cli, found: PlacementPreview) -> int:
     reason_title = "Note" if placed.get("phase") == "running" else "Waiting"
     for title, text in (("Node", placed.get("node")), ("Why", placed.get("why")), (reason_title, placed.get("reason"))):
         if text:
-            cli.out.sentence(f"{title}: {text}")
+            cli.out.line(f"{title}: {text}")
     if service := placed.get("service"):
         cli.out.line(f"Service: {service['name']} needs {service['needed_count']} replicas: {service['why']}")
     where = f"on {found['next_node']}" if found["next_node"] else "nowhere"
@@ -85,4 +86,4 @@ def restrict_vms(cli: Cli, vms: Sequence[ShownVm], only_on: tuple[str, ...]) -> 
     for other in cli.client.fetch(LIST_VMS) if secrets and only_on else ():
         spec = other["spec"]
         if (other["owner"], spec.get("secrets")) in secrets and not is_within(spec.get("only_on", ()), only_on):
-            cli.out.warn(f"{label_of(other)} has the same secrets and may run on other nodes; restrict it too")
+            cli.out.warn(f"{own_name(label_of(other))} has the same secrets and may run on other nodes; restrict it too")

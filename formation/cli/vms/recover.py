@@ -20,6 +20,7 @@ from formation.cli.vms.inspect import wait_until
 from formation.cli.vms.lifecycle import change_vm
 from formation.client.vms.condition import label_of
 from formation.core.errors import EXIT_PENDING, ConflictError, DeniedError, UsageError
+from formation.core.own_names import own_name, own_volume, own_volumes
 from formation.core.units import format_duration, parse_duration_s
 
 if TYPE_CHECKING:
@@ -98,16 +99,18 @@ def recover_vm(
         raise UsageError("--disk, --point and --empty exclude each other", hint="give one of them")
     if not (disk or to or point):
         if not empty and is_back_with_app_vm(cli.client, found):
-            cli.out.remark(f"{label} was recovered with {found['spec']['runs_in']}.")
+            cli.out.remark(f"{own_name(label)} was recovered with {own_name(found['spec']['runs_in'])}.")
             return _start(cli, found, no_wait=no_wait, timeout_s=timeout_s)
         check_needs_recovery(cli.client, found)
     node_id, disk_id = find_node_id(cli, to), ""
     if (app_vm_name := found["spec"].get("runs_in")) and not point:
         found = vm_to_recover(cli.client, found, to=node_id, is_empty=empty, has_disk=bool(disk))
         if "runs_in" not in found["spec"]:
-            cli.out.warn(f"{label} runs in {app_vm_name}, so this recovers all services there")
+            cli.out.warn(f"{own_name(label)} runs in {own_name(app_vm_name)}, so this recovers all services there")
         elif not is_reachable(cli.client, found):
-            cli.out.warn(f"{label} runs in {app_vm_name}, whose other services start from their newest copy")
+            cli.out.warn(
+                f"{own_name(label)} runs in {own_name(app_vm_name)}, whose other services start from their newest copy"
+            )
         label = label_of(found)
     if disk:
         node_id, disk_id = _retained(cli, found, disk)
@@ -118,8 +121,8 @@ def recover_vm(
     if source and source[0]["newest_disks"] and source[1]["number"] == source[0]["last_number"]:
         _warn_of_absent(cli, found, source[0]["newest_disks"], source=f"point {source[1]['number']}")
     start = _from_point(*source) if source else f"from {disk_id}" if disk_id else "with empty disks"
-    refusal = UsageError(f"{label} would start {start}; nothing was changed", hint="confirm it: --yes")
-    question = f"{label} would start {start}. Its current disks are retained. Continue?"
+    refusal = UsageError(f"{own_name(label)} would start {start}; nothing was changed", hint="confirm it: --yes")
+    question = f"{own_name(label)} would start {start}. Its current disks are retained. Continue?"
     if not yes and not is_confirmed(cli, question, refusal=refusal):
         return 1
     key = cli.signer().key
@@ -135,15 +138,20 @@ def recover_vm(
         found = find_vm(cli, found["vm_id"])
         if (newest := resolver.start_point(found)) is not None and newest[1]["number"] != source[1]["number"]:
             source, event = newest, prepare_recovery(cli.client, found, newest, key, to=event.node_id)
-    cli.out.remark(f"{label} starts {_from_point(*source)}.")
+    cli.out.remark(f"{own_name(label)} starts {_from_point(*source)}.")
     return start_recovered(cli, found, event, no_wait=no_wait, timeout_s=timeout_s)
 
 
 def explain_service_restore(cli: Cli, plan: ServiceRestore) -> None:
     """Say what the restore of a container changes."""
-    parts = ", ".join(("its root", *plan.volumes))
-    cli.out.remark(f"{label_of(plan.vm)} runs in {plan.vm['spec']['runs_in']}, so this restores only {parts}.")
-    for warning in plan.warnings():
+    from formation.apps.engine.origins import origins_of_vm
+
+    origins = origins_of_vm(cli.client, plan.vm)
+    parts = f"its root, {own_volumes(plan.volumes, origins)}" if plan.volumes else "its root"
+    cli.out.remark(
+        f"{own_name(label_of(plan.vm))} runs in {own_name(plan.vm['spec']['runs_in'])}, so this restores only {parts}."
+    )
+    for warning in plan.warnings(origins):
         cli.out.warn(warning)
 
 
@@ -156,7 +164,7 @@ def restore_service(
 
     plan = plan_service_restore(cli.account, vm, source, key, to=to)
     explain_service_restore(cli, plan)
-    effect = f"{label_of(vm)} would restart {_from_point(*source)}"
+    effect = f"{own_name(label_of(vm))} would restart {_from_point(*source)}"
     refusal = UsageError(f"{effect}; nothing was changed", hint="confirm it: --yes")
     if not yes and not is_confirmed(cli, f"{effect}. Its current volumes are retained. Continue?", refusal=refusal):
         return 1
@@ -184,7 +192,7 @@ def _start(cli: Cli, vm: ShownVm, *, no_wait: bool, timeout_s: float) -> int:
     # A node may have claimed the VM already, and a start would then be rejected.
     if not no_wait:
         wait_until(cli, vm, "ready", timeout_s=timeout_s)
-    print_vm(cli, find_vm(cli, vm["vm_id"]), f"{label_of(vm)} {'accepted' if no_wait else 'is running'}")
+    print_vm(cli, find_vm(cli, vm["vm_id"]), f"{own_name(label_of(vm))} {'accepted' if no_wait else 'is running'}")
     return EXIT_PENDING if no_wait else 0
 
 
@@ -224,8 +232,10 @@ def _retained(cli: Cli, vm: ShownVm, wanted: str) -> tuple[str, str]:
 
 
 def _warn_of_absent(cli: Cli, vm: ShownVm, disks: Collection[str], *, source: str) -> None:
+    from formation.apps.engine.origins import origins_of_vm
+
     for name in ("root", *(volume["name"] for volume in vm["spec"]["volumes"])):
         if name not in disks:
             is_named = name in vm["spec"].get("named_volumes", ())
             effect = "comes from its own newest point, if it has one" if is_named else "will be empty"
-            cli.out.warn(f"disk {name} is not in {source}, so it {effect}")
+            cli.out.warn(f"disk {own_volume(name, origins_of_vm(cli.client, vm))} is not in {source}, so it {effect}")

@@ -21,6 +21,7 @@ from formation.cli.framework.output import Column
 from formation.client.vms.condition import is_change_applied, label_of
 from formation.client.vms.containers import app_vm_name
 from formation.core.errors import EXIT_PENDING, ConflictError, UsageError
+from formation.core.own_names import own_name
 from formation.core.units import MIB, parse_duration_s
 
 if TYPE_CHECKING:
@@ -192,7 +193,7 @@ def remove_volume(
             f"{name} is a named volume, which is deleted only once it is detached",
             hint=f"formation volume detach {name}, then formation volume remove {name}",
         )
-    question = f"Delete volume {name} of {label_of(found)} with all data?"
+    question = f"Delete volume {name} of {own_name(label_of(found))} with all data?"
     refusal = UsageError(f"this would delete all data on volume {name}", hint="confirm it: --yes")
     if not yes and not is_confirmed(cli, question, refusal=refusal, declined="Nothing was deleted."):
         return 1
@@ -202,7 +203,7 @@ def remove_volume(
 def _change(cli: Cli, vm: ShownVm, event: Event, *, no_wait: bool, timeout: str) -> int:
     """Submit a change, wait until the VM's node has applied what it can, and report what is deferred."""
     changed = apply_change(cli, vm, event, no_wait=no_wait, timeout=timeout)
-    print_vm(cli, changed, f"{label_of(changed)} {'accepted' if no_wait else 'is updated'}")
+    print_vm(cli, changed, f"{own_name(label_of(changed))} {'accepted' if no_wait else 'is updated'}")
     if no_wait:
         return EXIT_PENDING
     if cli.out.is_for_people and (later := _deferred_text(changed)):

@@ -28,6 +28,7 @@ from formation.core.errors import (
     NotFoundError,
     UsageError,
 )
+from formation.core.own_names import own_name
 from formation.core.units import parse_duration_s
 
 if TYPE_CHECKING:
@@ -186,7 +187,7 @@ def scale_service(
             is_retained = retains_disks and vm in with_data
             cli.account.submit(VmDeleted(retains_disks=is_retained or msgspec.UNSET), vm["vm_id"])
             retained_note = f". {RETAINED_TEXT}" if is_retained else ""
-            cli.out.remark(f"{label_of(vm)} is deleted{retained_note}")
+            cli.out.remark(f"{own_name(label_of(vm))} is deleted{retained_note}")
     _print_service(cli, service)
     return 0
 

@@ -24,6 +24,7 @@ from formation.cli.vms.resize import apply_change
 from formation.client.vms.condition import is_change_applied, label_of
 from formation.client.vms.containers import app_vm_name
 from formation.core.errors import EXIT_PENDING, ConflictError, HostError, UsageError
+from formation.core.own_names import own_name
 from formation.core.units import format_size, parse_duration_s
 
 snapshot_group = new_group("Manage a VM's snapshots.")
@@ -67,12 +68,15 @@ def create_snapshot(
     taken = None if no_wait else _taken(cli, changed, name)
     if taken is None:
         cli.out.remark(
-            f"The snapshot will be taken when {label_of(changed)} "
+            f"The snapshot will be taken when {own_name(label_of(changed))} "
             f"{'resumes' if changed['phase'] == 'paused' else 'is available'}."
         )
         return EXIT_PENDING
     if (app_vm := app_vm_name(found)) and found["phase"] == "running" and not taken["has_memory"]:
-        cli.out.remark(f"This saves the files of {label_of(found)}. For its memory, take a snapshot of all of {app_vm}.")
+        cli.out.remark(
+            f"This saves the files of {own_name(label_of(found))}. "
+            f"For its memory, take a snapshot of all of {own_name(app_vm)}."
+        )
     cli.out.result(f"{name} is saved: {format_size(taken['size_bytes'])}", taken, SNAPSHOT_COLUMNS, name="name")
     return 0
 
@@ -117,8 +121,8 @@ def restore_vm(
         explain_service_restore(cli, scope)
         cli.out.remark("It restarts without its memory, which belongs to the VM that it shares with other services.")
     label = label_of(found)
-    refusal = UsageError(f"this would discard the current state of {label}", hint="confirm it: --yes")
-    if not yes and not is_confirmed(cli, f"Restore {label} to {name} and discard its state?", refusal=refusal):
+    refusal = UsageError(f"this would discard the current state of {own_name(label)}", hint="confirm it: --yes")
+    if not yes and not is_confirmed(cli, f"Restore {own_name(label)} to {name} and discard its state?", refusal=refusal):
         return 1
     timeout_s = parse_duration_s(timeout, what="--timeout")
     return change_vm(cli, found, "running", restore=name, no_wait=no_wait, timeout_s=timeout_s)

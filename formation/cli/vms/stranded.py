@@ -17,6 +17,7 @@ from formation.cli.vms.stranded_apps import AppRecovery
 from formation.client.apps.api import Apps
 from formation.client.stranded import Stranded, StrandedRecovery
 from formation.core.errors import EXIT_PENDING, FormationError, UsageError
+from formation.core.own_names import own_name
 from formation.core.units import format_duration
 
 _COLUMNS: tuple[Column[Row], ...] = (
@@ -46,12 +47,13 @@ def recover_all(cli: Cli, *, yes: bool, no_wait: bool, timeout_s: float) -> int:
         _print(cli, items)
     failed = [item for item in items if item.problem]
     for item in failed:
-        cli.out.warn(f"{item.kind} {item.name} is not back: {item.problem}")
+        cli.out.warn(f"{item.kind} {own_name(item.name)} is not back: {item.problem}")
         cli.out.remark(item.hint and f"Hint: {item.hint}")
     late = {} if no_wait else _wait(cli, recovery, items, timeout_s)
     if failed or late:
         raise FormationError(
-            "not everything is back: " + ", ".join([*(item.name for item in failed), *(f"{n} ({s})" for n, s in late.items())]),
+            "not everything is back: "
+            + ", ".join([*(own_name(item.name) for item in failed), *(f"{own_name(n)} ({s})" for n, s in late.items())]),
             hint="see the cause with formation vm show VM or formation logs VM; retry one that has ended: formation start VM",
         )
     if no_wait:
@@ -70,11 +72,11 @@ def _wait(cli: Cli, recovery: StrandedRecovery, items: Sequence[Stranded], timeo
     with Progress(cli.out) as progress:
         for late in recovery.wait(items):
             for name in sorted(before.keys() - late.keys()):
-                progress.step(f"{name} is back", time.monotonic() - started_s)
+                progress.step(f"{own_name(name)} is back", time.monotonic() - started_s)
             before = late
             if not late or time.monotonic() - started_s > timeout_s:
                 break
-            progress.tick("; ".join(f"{name}: {state}" for name, state in late.items()), started_s)
+            progress.tick("; ".join(f"{own_name(name)}: {state}" for name, state in late.items()), started_s)
     return before
 
 

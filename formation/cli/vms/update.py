@@ -42,6 +42,7 @@ from formation.cli.vms.service import roll
 from formation.client.vms.condition import has_ended, is_change_applied, is_standby, label_of
 from formation.core.errors import EXIT_PENDING, FormationError, NotFoundError, UsageError
 from formation.core.model.process import ProcessSpec
+from formation.core.own_names import own_name
 from formation.core.units import parse_duration_s
 
 if TYPE_CHECKING:
@@ -155,7 +156,9 @@ def update_vm(
     if has_policy or only_on or anywhere or sleep_after_s is not None:
         note_whole_vm(cli, vms[0])
     if copy_fields and (app_vm := vms[0]["spec"].get("runs_in")):
-        cli.out.remark(f"{app_vm} copies and keeps as much as any of its services asks for. To change all, name that VM.")
+        cli.out.remark(
+            f"{own_name(app_vm)} copies and keeps as much as any of its services asks for. To change all, name that VM."
+        )
 
     def update_one(one: ShownVm) -> int:
         from msgspec.structs import replace
@@ -175,16 +178,25 @@ def update_vm(
         if sleep_after_s is not None:
             one = apply_change(cli, one, VmSleepSet(sleep_after_s=sleep_after_s), no_wait=True, timeout=timeout)
             is_last_step = not (is_restart or has_policy or copy_fields)
-            print_vm(cli, one, f"{label_of(one)}: sleep {sleep_text(one) or 'off'}", is_last_step=is_last_step)
+            print_vm(cli, one, f"{own_name(label_of(one))}: sleep {sleep_text(one) or 'off'}", is_last_step=is_last_step)
         if copy_fields:
             policy = changed_copy_policy(one["spec"].get("copies"), **copy_fields)
             one = apply_change(cli, one, VmCopiesSet(policy=policy), no_wait=True, timeout=timeout)
-            print_vm(cli, one, f"{label_of(one)}: copies {copy_policy_text(one)}", is_last_step=not (is_restart or has_policy))
+            print_vm(
+                cli,
+                one,
+                f"{own_name(label_of(one))}: copies {copy_policy_text(one)}",
+                is_last_step=not (is_restart or has_policy),
+            )
             if one.get("copies", {}).get("state") == "alone":
-                cli.out.warn(f"{label_of(one)} has no copy until the cluster has another node; its backups stay on this one")
+                cli.out.warn(
+                    f"{own_name(label_of(one))} has no copy until the cluster has another node; its backups stay on this one"
+                )
         if has_policy:
             changed = _set_policy(cli, one, failover, when_cut_off, wait_s=0.0 if no_wait else timeout_s)
-            print_vm(cli, changed, f"{label_of(changed)}: failover {failover_text(changed)}", is_last_step=not is_restart)
+            print_vm(
+                cli, changed, f"{own_name(label_of(changed))}: failover {failover_text(changed)}", is_last_step=not is_restart
+            )
             status = EXIT_PENDING if changed["spec"].get("next_failover") and changed["placement"] else 0
         if is_restart:
             update(cli.client, cli.signer(), one, definition, fresh_root=fresh_root, trial_timeout_s=trial_timeout_s)
@@ -197,7 +209,7 @@ def update_vm(
         is_only_step = not (is_restart or has_policy or copy_fields) and sleep_after_s is None
         for one in vms:
             nodes = ", ".join(only_on_text(one).splitlines()) or "any node"
-            print_vm(cli, one, f"{label_of(one)} may run on {nodes}", is_last_step=is_only_step)
+            print_vm(cli, one, f"{own_name(label_of(one))} may run on {nodes}", is_last_step=is_only_step)
     return roll(cli, vms, update_one, no_wait=no_wait or not is_restart, timeout_s=timeout_s)
 
 
@@ -289,7 +301,7 @@ def roll_back_vm(
 def _warn_about_app(cli: Cli, vm: ShownVm) -> None:
     if app := vm["spec"].get("app"):
         cli.out.warn(
-            f"{label_of(vm)} belongs to the app {app['app']}: the next formation up undoes this change unless its "
+            f"{own_name(label_of(vm))} belongs to the app {app['app']}: the next formation up undoes this change unless its "
             "Compose file has it, too"
         )
 

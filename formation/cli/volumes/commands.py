@@ -27,6 +27,7 @@ from formation.cli.framework.output import Column
 from formation.cli.vms.resize import MountPath, ReadOnly, VolumeName, VolumeSize, add_volume, grow_volume
 from formation.client.vms.waiting import await_change
 from formation.core.errors import EXIT_PENDING, ConflictError, QuorumError, UsageError
+from formation.core.own_names import own_name
 from formation.core.units import format_duration, parse_duration_s
 
 if TYPE_CHECKING:
@@ -179,7 +180,7 @@ def detach_volume(cli: Cli, name: VolumeName, no_wait: NoWait = False, timeout: 
         rest = vm["status"].get("rest", "")
         if vm["phase"] in ("paused", "unknown") or (rest and not _is_released_soon(cli, volume)):
             raise ConflictError(
-                f"{label} has not released volume {volume.name}: {rest or 'the VM is ' + vm['phase']}",
+                f"{own_name(label)} has not released volume {volume.name}: {rest or 'the VM is ' + vm['phase']}",
                 hint=f"it is released when the VM next stops or restarts: formation vm restart {label}",
             )
     volume = volumes.wait_released(volume.id, timeout_s=timeout_s)
@@ -225,7 +226,7 @@ def keep_volume(cli: Cli, vm: Name, name: VolumeName) -> None:
     It stays attached, and now outlives the VM.
     """
     volume = volumes_of(cli).keep(find_vm(cli, vm)["vm_id"], name)
-    _report(cli, volume, f"volume {volume.name} now outlives {volume.record['vm']}")
+    _report(cli, volume, f"volume {volume.name} now outlives {own_name(volume.record['vm'])}")
 
 
 @command(
@@ -261,7 +262,7 @@ def recover_volume(
         volume = volumes.get(name)
     if volume.state == "attached" and not empty and not volume.record["is_node_up"]:
         vm = volume.record["vm"]
-        raise ConflictError(f"volume {volume.name} is one of the disks of {vm}", hint=f"formation vm recover {vm}")
+        raise ConflictError(f"volume {volume.name} is one of the disks of {own_name(vm)}", hint=f"formation vm recover {vm}")
     copy, node_id = volume.record["copy"], "" if empty or volume.record["copy"] is None else _target(cli, volume, to)
     if not yes and (empty or (copy is not None and not copy["is_current"] and volume.state != "attached")):
         what = "no data" if empty else f"its copy: {_copy(volume.record)}"
@@ -306,7 +307,7 @@ def remove_volumes(
                 if volume.is_named
                 else f"formation vm volume remove {vm} {volume.name}"
             )
-            raise ConflictError(f"volume {volume.name} is attached to {vm}; nothing was deleted", hint=fix)
+            raise ConflictError(f"volume {volume.name} is attached to {own_name(vm)}; nothing was deleted", hint=fix)
     what = ", ".join(volume.name for volume in found)
     refusal = UsageError(f"this would delete all data on volume {what}; nothing was deleted", hint="confirm it: --yes")
     if not yes and not is_confirmed(

@@ -205,7 +205,7 @@ def _shown(cli: Cli, *, interrupted: str) -> Iterator[tuple[Progress, Callable[[
 
 
 def _label(name: str, content: Content) -> str:
-    return f"volume {name}" if name == content.volume.name else f"{name} (volume {content.volume.name})"
+    return f"volume {name}" if name == content.volume.name else f"the volume of {name}"
 
 
 def _totals(result: Transferred) -> str:

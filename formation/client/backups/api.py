@@ -39,6 +39,7 @@ from formation.core.errors import (
     error_from_code,
 )
 from formation.core.ids import check_label
+from formation.core.own_names import own_name
 
 if TYPE_CHECKING:
     from formation.backup.attachment import Attachment
@@ -109,7 +110,9 @@ class Backups:
         """Like `get`, but raise DeniedError for another account's set."""
         backups = self.get(vm)
         if backups["owner"] != self._find_signer().account_id:
-            raise DeniedError(f"the backups of {backups['name']} belong to another account", hint="use the owner's account")
+            raise DeniedError(
+                f"the backups of {own_name(backups['name'])} belong to another account", hint="use the owner's account"
+            )
         return backups
 
     def point(self, vm: str, point: str | int | None = None) -> tuple[ShownBackups, ShownPoint]:
@@ -152,7 +155,7 @@ class Backups:
             backups = self._api.fetch(GET_BACKUPS, vm_id)
             if any(point["name"] == name for point in backups["points"]):
                 raise ConflictError(
-                    f"{backups['name']} already has a point named {name}",
+                    f"{own_name(backups['name'])} already has a point named {name}",
                     hint=f"choose another name, or run formation backup remove {backups['name']} {name}",
                 )
         backups, point = self.point(vm_id, self.take_point(vm_id, on_progress=on_progress, warn=warn))
@@ -327,7 +330,7 @@ class Backups:
         """
         from formation.client.backups.files import VerifiedFile
 
-        what, key = f"point {point['number']} of {backups['name']}", key or self._find_signer().key
+        what, key = f"point {point['number']} of {own_name(backups['name'])}", key or self._find_signer().key
         flags = {"no_image": not has_image, "whole": is_whole and "app_vm" in backups}
         chunks = self._begin_export(backups, point, {name: "1" for name, is_set in flags.items() if is_set}, on_progress)
         file, wants_extract = VerifiedFile(chunks, key, what=what), "app_vm" in backups and not is_whole

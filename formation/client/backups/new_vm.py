@@ -24,7 +24,8 @@ from formation.core.model.copies import PointRef
 from formation.core.model.restriction import is_within, permits
 from formation.core.model.secret import Secret, parse_secrets
 from formation.core.model.vm_networks import DEFAULT_NETWORK
-from formation.core.share import lacking_share
+from formation.core.own_names import own_name
+from formation.core.share import is_folder, lacking_share
 from formation.core.spec import Desired, PortMap, VmSpec, check_vm_spec
 from formation.core.spec.architectures import architecture_of
 
@@ -80,20 +81,20 @@ def plan_new_vm(
         values = parse_secrets(secrets).secrets if secrets else ()
     except (UsageError, DecodeError) as exc:
         raise UsageError(
-            f"point {point['number']} of {backups['name']} has an invalid configuration: {exc.message}",
+            f"point {point['number']} of {own_name(backups['name'])} has an invalid configuration: {exc.message}",
             hint=f"choose another point: formation backup list {backups['set_id']}",
         ) from exc
     only_on = _restriction(stored, backups, around) if only_on is None else tuple(only_on)
     if not is_within(only_on, backups["only_on"]):
         raise ConflictError(
-            f"the backups of {backups['name']} are restricted to named nodes, so the new VM can only run on those",
+            f"the backups of {own_name(backups['name'])} are restricted to named nodes, so the new VM can only run on those",
             hint="restore it there and change its restriction, or export and import the point",
         )
     nodes = [node for node in around.nodes if permits(only_on, node["node_id"]) and to in ("", node["node_id"])]
     offered = choose(nodes, "", Needs()).nodes
     if offered and (architecture := architecture_of(stored)) not in offered:
         raise ConflictError(
-            f"{backups['name']} ran on linux/{architecture}, but {nodes_text(offered)}; nothing was created",
+            f"{own_name(backups['name'])} ran on linux/{architecture}, but {nodes_text(offered)}; nothing was created",
             hint=f"{node_hint(architecture)}; or get its disks with formation backup export and extract",
         )
     nodes = [node for node in nodes if offer_of(node) == architecture_of(stored)] or nodes
@@ -115,12 +116,14 @@ def plan_new_vm(
     ]
     # No node offers a host folder without an account, so a copy never mounts its original's.
     shares = tuple(share for share in stored.shares if any(not lacking_share((share,), node["labels"]) for node in nodes))
-    changes += [f"share {share.name} is not mounted: {nowhere}" for share in stored.shares if share not in shares]
+    for share in (each for each in stored.shares if each not in shares):
+        what = f"the host folder at {share.path}" if is_folder(share) else f"share {share.name}"
+        changes.append(f"{what} is not mounted: {nowhere}")
     require = {key: value for key, value in stored.require.items() if any(node["labels"].get(key) == value for node in nodes)}
     changes += [f"{key}={value} is not required: {nowhere}" for key, value in stored.require.items() if key not in require]
     is_copy = any(vm["vm_id"] == backups["set_id"] for vm in around.vms)
     if is_copy and stored.apart:
-        changes.append(f"it is not in the group {stored.apart}, which {backups['name']} is still in")
+        changes.append(f"it is not in the group {stored.apart}, which {own_name(backups['name'])} is still in")
     request = request_like(
         stored,
         name=name,
@@ -149,7 +152,7 @@ def _restriction(stored: VmSpec, backups: ShownBackups, around: Surroundings) ->
     only_on = tuple(backups["only_on"]) or stored.only_on
     if only_on and not any(node["node_id"] in only_on for node in around.nodes):
         raise ConflictError(
-            f"{backups['name']} was restricted to nodes that are not in this cluster",
+            f"{own_name(backups['name'])} was restricted to nodes that are not in this cluster",
             hint=("export and import the point; then " if backups["only_on"] else "")
             + "name the nodes that may have its data with --only-on NODE, or allow all with --anywhere",
         )

@@ -18,13 +18,14 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DecodeError, DeniedError, UsageError
 from formation.core.ids import account_id_of
 from formation.core.model.copies import SealedKeys
+from formation.core.own_names import own_name
 
 
 def point_contents(
     account: Account, backups: ShownBackups, point: ShownPoint, key: KeyPair, *, is_whole: bool = True
 ) -> tuple[PointManifest, Attachment]:
     """Decrypt a point's list of disks, and the configuration and secrets that its runner stored in it."""
-    what = f"point {point['number']} of {backups['name']}"
+    what = f"point {point['number']} of {own_name(backups['name'])}"
     keyring = unseal(set_of(backups).sealed_keys, key, what=what)
     root = read_root(account, backups, point)
     with invalid_content(what):
@@ -38,7 +39,7 @@ def read_root(account: Account, backups: ShownBackups, point: ShownPoint) -> byt
     """Fetch and verify a point's root object."""
     permit = account.permit("backup.read", backups["set_id"])
     root = b64decode(account.api.fetch(GET_POINT_ROOT, backups["set_id"], str(point["number"]), permit=permit)["root"])
-    with invalid_content(f"point {point['number']} of {backups['name']}"):
+    with invalid_content(f"point {point['number']} of {own_name(backups['name'])}"):
         if object_id(root) != b64decode(point["root"]):
             raise DecodeError("the root object does not match its hash")
     return root

@@ -13,6 +13,7 @@ from formation.core.errors import DecodeError, DeniedError
 from formation.core.event import KeysSealed
 from formation.core.event.copies import SEALED_COUNT_MAX, box_id
 from formation.core.model.copies import BackupSet, SealedKeys
+from formation.core.own_names import own_name
 
 
 def send_keys(client: Client, backup_set: BackupSet, node_id: str, key: KeyPair) -> None:
@@ -25,7 +26,7 @@ def send_keys(client: Client, backup_set: BackupSet, node_id: str, key: KeyPair)
     keyrings = without_subsumed(list(_opened(backup_set, (key,)).values()))
     if not keyrings:
         raise DeniedError(
-            f"this key cannot decrypt the backups of {backup_set.name}",
+            f"this key cannot decrypt the backups of {own_name(backup_set.name)}",
             hint="if the account's key was replaced, run: formation account reseal --with OLD_OR_RECOVERY_KEY",
         )
     client.post_backup_keys(backup_set.set_id, node_id, seal_bundle(keyrings, node_id))

@@ -10,6 +10,7 @@ from formation.api.backups import ShownBackups, ShownPoint
 from formation.api.vms import ShownVm
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, UsageError
 from formation.core.ids import check_label, pick_by_name_or_prefix
+from formation.core.own_names import own_name
 
 _AGO = re.compile(r"([0-9]{1,6})([smhd])")
 _UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
@@ -37,7 +38,7 @@ def pick_set(wanted: str, *, sets: Sequence[ShownBackups], vms: Sequence[ShownVm
     if existing:
         earlier = f"; for an earlier VM of this name, give its id: {describe_sets(named)}" if named else ""
         name = existing[0]["spec"]["name"]
-        raise NotFoundError(f"{name} has no backups yet", hint=f"formation backup create {name}{earlier}")
+        raise NotFoundError(f"{own_name(name)} has no backups yet", hint=f"formation backup create {name}{earlier}")
     if len(named) > 1:
         raise ConflictError(f"{len(named)} sets of backups are named {wanted}", hint=f"give the id: {describe_sets(named)}")
     if named:
@@ -85,11 +86,11 @@ def pick_point(backups: ShownBackups, wanted: str | int | None, *, now_ms: int, 
             return point
     until_ms = None if wanted is None or is_exact else parse_time_ms(text, now_ms)
     if wanted is not None and until_ms is None:
-        raise NotFoundError(f"{backups['name']} has no point {text[:80]!r}", hint=hint)
+        raise NotFoundError(f"{own_name(backups['name'])} has no point {text[:80]!r}", hint=hint)
     held = [point for point in points if point["holders"] and (until_ms is None or point["taken_ms"] <= until_ms)]
     if not held:
         when = "" if until_ms is None else f" from {time_text(max(until_ms, 0))} or earlier"
-        raise NotFoundError(f"{backups['name']} has no point{when} that a node holds", hint=hint)
+        raise NotFoundError(f"{own_name(backups['name'])} has no point{when} that a node holds", hint=hint)
     # Dates from before a clock was set back would outrank all later points.
     newest_ms = max(points, key=lambda point: point["number"])["recorded_ms"]
     return max(held, key=lambda point: (point["taken_ms"] <= newest_ms, point["taken_ms"], point["number"]))

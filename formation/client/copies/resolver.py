@@ -16,6 +16,7 @@ from formation.client.copies.lookup import is_reachable, parse_time_ms, time_tex
 from formation.client.intents import now_ms
 from formation.client.node import Client
 from formation.core.errors import ConflictError, DeniedError, NotFoundError
+from formation.core.own_names import own_name
 
 Source = tuple[ShownBackups, ShownPoint]
 
@@ -41,7 +42,9 @@ class Resolver:
     def point(self, history: History, wanted: str | int | None, *, is_exact: bool = False) -> Source:
         """Return a point of one of the account's own histories. Raises DeniedError or NotFoundError."""
         if (newest := history.sets[-1])["owner"] != self.account:
-            raise DeniedError(f"the backups of {newest['name']} belong to another account", hint="use the owner's account")
+            raise DeniedError(
+                f"the backups of {own_name(newest['name'])} belong to another account", hint="use the owner's account"
+            )
         try:
             return history.pick(wanted, now_ms=now_ms(), is_exact=is_exact)
         except NotFoundError as exc:
@@ -102,7 +105,7 @@ class Resolver:
         holders = sorted(names)
         hint = "start the VM without its data: --empty; first look for earlier disks to use with --disk: formation disk list"
         raise ConflictError(
-            f"cannot recover {name}: no reachable node has a copy of its disks; nothing was changed",
+            f"cannot recover {own_name(name)}: no reachable node has a copy of its disks; nothing was changed",
             hint=self._or_app_restore(name, f"start {' or '.join(holders)}, or {hint}" if holders else hint),
         )
 

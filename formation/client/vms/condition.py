@@ -11,6 +11,7 @@ from formation.api.records import VmSpecJson
 from formation.api.vms import ShownVm
 from formation.core.errors import ConflictError
 from formation.core.model.workload.sleep import SLEEPING
+from formation.core.own_names import own_name
 
 STARTING_PHASES = ("pending", "placing", "fetching", "attaching", "booting")
 ENDED_PHASES = ("stopped", "failed")
@@ -124,7 +125,7 @@ def start_failure(vm: ShownVm) -> str:
     is_current = is_request_applied(vm) and is_change_applied(vm) and not vm["spec"].get("trial")
     if vm["phase"] not in STARTING_PHASES or not is_current or not is_failing(vm["phase"], vm["reason"]):
         return ""
-    return f"{label_of(vm)} is {shown_state(vm)}: {vm['reason']}; the VM was left running, and may still become ready"
+    return f"{own_name(label_of(vm))} is {shown_state(vm)}: {vm['reason']}; the VM was left running, and may still become ready"
 
 
 class Standing(Enum):
@@ -150,7 +151,7 @@ def standing_of(vm: ShownVm, phase: str) -> Standing:
 
 def failure_of(vm: ShownVm) -> str:
     """Describe why a VM has failed or is failing."""
-    return start_failure(vm) or f"{label_of(vm)} failed: {reason_of(vm)}"
+    return start_failure(vm) or f"{own_name(label_of(vm))} failed: {reason_of(vm)}"
 
 
 def has_reached(vm: ShownVm, phase: str) -> bool:

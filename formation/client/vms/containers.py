@@ -8,6 +8,7 @@ from typing import cast
 from formation.api.vms import ShownVm
 from formation.client.vms.condition import app_of, label_of
 from formation.core.errors import ConflictError
+from formation.core.own_names import own_name
 
 
 def is_app_vm(vm: ShownVm) -> bool:
@@ -31,6 +32,6 @@ def check_has_no_containers(vm: ShownVm, staying: Iterable[ShownVm]) -> None:
     """Raise `ConflictError` if the deletion of a VM would leave containers without it."""
     if names := sorted(label_of(each) for each in staying if each["spec"].get("runs_in_id") == vm["vm_id"]):
         raise ConflictError(
-            f"cannot delete {label_of(vm)}: it still runs {', '.join(names)}",
+            f"cannot delete {own_name(label_of(vm))}: it still runs {', '.join(map(own_name, names))}",
             hint=f"delete those first, or remove the whole app and keep its volumes: formation down -p {app_of(vm)}",
         )

@@ -43,6 +43,7 @@ from formation.core.event import Event, VmCopiesSet, VmDeleted, VmRestricted, Vm
 from formation.core.model.guest_exec import Program
 from formation.core.model.workload.runs import JobRun
 from formation.core.model.workload.sleep import check_sleep_after
+from formation.core.own_names import own_name
 from formation.core.spec import Definition, definition_of
 
 # A small guest boots in under a minute even without KVM; the rest allows for the first image pull.
@@ -189,7 +190,7 @@ class Vm(VmFacts):
         try:
             definition = msgspec.convert(msgspec.to_builtins(definition) | msgspec.to_builtins(fields), Definition)
         except (msgspec.ValidationError, TypeError) as exc:
-            raise UsageError(f"cannot update {self.name}: {exc}", hint="see formation.core.spec.Definition") from exc
+            raise UsageError(f"cannot update {own_name(self.name)}: {exc}", hint="see formation.core.spec.Definition") from exc
         signer = self._cloud.signer
         updates.update(self._cloud.api, signer, record, definition, fresh_root=fresh_root, trial_timeout_s=revert_after_s)
         return self._await_update(timeout_s)
@@ -227,7 +228,7 @@ class Vm(VmFacts):
         result = updates.await_update(self._cloud.api, self.id, timeout_s=timeout_s)
         if result.is_reverted:
             raise ConflictError(
-                f"the update of {self.name} was reverted: {result.reason}", hint=f"formation vm logs {self.name}"
+                f"the update of {own_name(self.name)} was reverted: {result.reason}", hint=f"formation vm logs {self.name}"
             )
         return vm_of(self._cloud, result.vm)
 

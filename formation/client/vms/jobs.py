@@ -21,6 +21,7 @@ from formation.client.vms.waiting import OnTick, await_vm, late_error, watch_vm
 from formation.core.errors import ConflictError, NotFoundError, UnavailableError
 from formation.core.event.jobs import JobRequested
 from formation.core.model.workload.runs import JobRun, JobStatus, RunLogChunk, RunOutcome
+from formation.core.own_names import own_name
 
 if TYPE_CHECKING:
     from formation.client.node import Client
@@ -43,7 +44,7 @@ def job_status(vm: ShownVm) -> JobStatus:
 def check_is_job(vm: ShownVm) -> None:
     """Raise `ConflictError` unless the VM is a job."""
     if not vm["spec"].get("job"):
-        raise ConflictError(f"{vm['spec']['name']} is not a job", hint="formation job list")
+        raise ConflictError(f"{own_name(vm['spec']['name'])} is not a job", hint="formation job list")
 
 
 def run_request(vm: ShownVm) -> tuple[Event, int]:
@@ -51,12 +52,16 @@ def run_request(vm: ShownVm) -> tuple[Event, int]:
     check_is_job(vm)
     name, job = vm["spec"]["name"], job_status(vm)
     if job.open_run is not None:
-        raise ConflictError(f"run {job.open_run.number} of {name} has not ended", hint=f"formation job logs -f {name}")
+        raise ConflictError(
+            f"run {job.open_run.number} of {own_name(name)} has not ended", hint=f"formation job logs -f {name}"
+        )
     if not schedule_of(vm):
         # A restart is valid in every phase, such as while the previous guest powers off.
         return desire_of(vm, "running", is_restart=True), job.next_number
     if vm["spec"]["desired"] != "running":
-        raise ConflictError(f"the schedule of {name} is suspended", hint=f"resume it first: formation vm start {name}")
+        raise ConflictError(
+            f"the schedule of {own_name(name)} is suspended", hint=f"resume it first: formation vm start {name}"
+        )
     return JobRequested(number=job.next_number), job.next_number
 
 
@@ -82,14 +87,18 @@ def _exit_status(vm: ShownVm) -> int | None:
         return exit_status_of(run, spec["name"])
     if spec["desired"] == "stopped" or (has_ended(vm) and not schedule_of(vm)):
         what = f"{vm['phase']}: {vm['reason']}" if vm["reason"] else "stopped"
-        raise ConflictError(f"{spec['name']} has no exit status: it is {what}", hint=f"formation vm start {spec['name']}")
+        raise ConflictError(
+            f"{own_name(spec['name'])} has no exit status: it is {what}", hint=f"formation vm start {spec['name']}"
+        )
     return None
 
 
 def exit_status_of(run: JobRun, name: str) -> int:
     """Return the exit status of a run that has ended. Raises `ConflictError` if it has none."""
     if run.exit_status is None:
-        raise ConflictError(f"run {run.number} of {name} has no exit status: {run.result}", hint=f"formation job runs {name}")
+        raise ConflictError(
+            f"run {run.number} of {own_name(name)} has no exit status: {run.result}", hint=f"formation job runs {name}"
+        )
     return run.exit_status
 
 
@@ -146,7 +155,7 @@ class RunOutput:
                 self.number = run.number
                 return run
         what = f"no recent run {self.number}" if runs else "not run yet"
-        raise NotFoundError(f"{name} has {what}", hint=f"formation job runs {name}")
+        raise NotFoundError(f"{own_name(name)} has {what}", hint=f"formation job runs {name}")
 
     def _read(self, run: JobRun) -> Iterator[bytes]:
         if run.node_id != self._node_id:

@@ -23,6 +23,7 @@ from formation.client.vms.waiting import OnTick, await_vm
 from formation.core.errors import ConflictError, FormationError
 from formation.core.event import VmDesired
 from formation.core.model.workload.reasons import Reason, parse_reason
+from formation.core.own_names import own_name
 from formation.core.spec import Desired, VmPhase, VmRecord, VmStatus
 
 # A first boot may have to fetch its image, for which its node allows ten minutes.
@@ -102,7 +103,7 @@ def opened(
     vm = wait(lambda each: not _is_about_to_run(each), what="has not booted", timeout_s=timeout_s)
     spec = spec_of(vm)
     if spec.desired is Desired.PAUSED and not _is_resting(vm):
-        raise ConflictError(f"cannot open {spec.name}: it is paused", hint=f"formation vm resume {spec.name}")
+        raise ConflictError(f"cannot open {own_name(spec.name)}: it is paused", hint=f"formation vm resume {spec.name}")
     if runs_commands(vm):
         yield vm
         return
@@ -118,7 +119,9 @@ def opened(
             lambda each: _has_outcome(each, event), what="has not booted", timeout_s=max(0, deadline_s - time.monotonic())
         )
         if not is_open(vm):
-            raise FormationError(f"cannot open {spec.name}: {open_failure(vm)}", hint=f"formation vm logs {spec.name}")
+            raise FormationError(
+                f"cannot open {own_name(spec.name)}: {open_failure(vm)}", hint=f"formation vm logs {spec.name}"
+            )
         yield vm
     finally:
         vm = api.fetch(GET_VM, vm_id)

@@ -27,6 +27,7 @@ from formation.core.model.secret import (
     private_secret,
 )
 from formation.core.model.workload.private import PrivateConfig
+from formation.core.own_names import own_name
 
 # Nodes that are asked in turn for a VM's secrets. The first or second one normally has them.
 ASKED_COUNT_MAX = 32
@@ -108,7 +109,7 @@ def change_secrets(api: Client, signer: Signer, vm: ShownVm, *, put: tuple[Secre
     """
     spec, removed = vm["spec"], tuple(dict.fromkeys(unset))
     if vm["owner"] != signer.account_id:
-        raise DeniedError(f"only the owner of {spec['name']} can change its secrets", hint="use the owner's account")
+        raise DeniedError(f"only the owner of {own_name(spec['name'])} can change its secrets", hint="use the owner's account")
     if both := sorted({secret.name for secret in put}.intersection(removed)):
         raise UsageError(f"the secret {both[0][:63]!r} is both set and removed", hint="do one or the other")
     if not spec.get("secrets"):
@@ -127,7 +128,7 @@ def change_secrets(api: Client, signer: Signer, vm: ShownVm, *, put: tuple[Secre
         except UnavailableError as exc:
             failures.append(exc.message)
     raise UnavailableError(
-        f"cannot change the secrets of {spec['name']}: no reachable node has them ({'; '.join(failures[:2])})",
+        f"cannot change the secrets of {own_name(spec['name'])}: no reachable node has them ({'; '.join(failures[:2])})",
         hint="start the VM's node, or the node that received the secrets",
     )
 

@@ -23,6 +23,7 @@ from formation.core.errors import ConflictError, DeniedError
 from formation.core.event import VmRecovered, VmRecoveredFromPoint
 from formation.core.model.copies import RESTORING, PointRef
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_unusable_disk
+from formation.core.own_names import Origins, own_name, own_volume
 from formation.core.spec import ROOT_DISK
 from formation.core.spec.service_backups import has_other_data, private_volumes, restored_volumes
 
@@ -37,7 +38,7 @@ def check_needs_recovery(api: Client, vm: ShownVm) -> None:
     name, app_vm_id = vm["spec"]["name"], vm["spec"].get("runs_in_id")
     if not _needs_recovery(api, api.fetch(GET_VM, app_vm_id) if app_vm_id else vm):
         raise ConflictError(
-            f"{name} does not need to be recovered: its node {vm['node']} is reachable",
+            f"{own_name(name)} does not need to be recovered: its node {vm['node']} is reachable",
             hint=f"move it with its data: formation vm migrate {name}; or give up its current disks: --to NODE",
         )
 
@@ -60,7 +61,8 @@ def vm_to_recover(api: Client, vm: ShownVm, *, to: str, is_empty: bool, has_disk
         return vm if is_empty and affects_others else app_vm
     if affects_others and not stays:
         raise ConflictError(
-            f"{spec['name']} runs in {spec['runs_in']}, so this would replace the disks of all services there",
+            f"{own_name(spec['name'])} runs in {own_name(spec['runs_in'])}, "
+            "so this would replace the disks of all services there",
             hint=f"if you mean that, run it for {spec['runs_in']}; for its volumes: formation backup restore {spec['name']}",
         )
     return vm if stays else app_vm
@@ -94,7 +96,7 @@ def check_has_image(vm: ShownVm) -> None:
         if not app_of(vm) and vm["spec"]["desired"] != "running":
             command += f" && formation vm start {name}"
         raise ConflictError(
-            f"{name} keeps its data, but cannot start: no reachable node has its image {vm['spec']['image_name']}",
+            f"{own_name(name)} keeps its data, but cannot start: no reachable node has its image {vm['spec']['image_name']}",
             hint=f"start a node that has it, or pull or build it again: {command}",
         )
 
@@ -119,7 +121,8 @@ def prepare_recovery(api: Client, vm: ShownVm, source: Source, key: KeyPair, *, 
     fitting = [one for one in fitting_nodes(api, vm, to=to) if not backup_set.only_on or one in backup_set.only_on]
     if not fitting:
         raise ConflictError(
-            f"cannot recover {vm['spec']['name']} there: the backups of {backup_set.name} are restricted to other nodes",
+            f"cannot recover {own_name(vm['spec']['name'])} there: "
+            f"the backups of {own_name(backup_set.name)} are restricted to other nodes",
             hint=f"formation backup list {backup_set.name}",
         )
     node_id = max(fitting, key=lambda one: (one == node_id_of(vm), one in point.holders))
@@ -140,7 +143,7 @@ def fitting_nodes(api: Client, vm: ShownVm, *, to: str = "", disk_id: str = "") 
     if fitting := [one["node_id"] for one in verdicts if one["fits"]]:
         return fitting
     why = "; ".join(f"{one['name']}: {one['why']}" for one in verdicts) or "that node is unreachable"
-    raise ConflictError(f"cannot recover {name}: {why}", hint=f"formation vm why {name}")
+    raise ConflictError(f"cannot recover {own_name(name)}: {why}", hint=f"formation vm why {name}")
 
 
 def _live_nodes(api: Client) -> set[str]:
@@ -156,13 +159,15 @@ class ServiceRestore:
     others: tuple[ShownVm, ...]
     """The other containers of its app VM."""
 
-    def warnings(self) -> Iterator[str]:
-        """Yield what its owner must know first."""
+    def warnings(self, origins: Origins | None = None) -> Iterator[str]:
+        """Yield what its owner must know first. `origins` are those of its app."""
+        origins = origins or {}
         for name in sorted(named_volumes_of(self.vm).difference(self.volumes)):
-            yield f"volume {name} is not restored from this point, and keeps its present data"
+            yield f"volume {own_volume(name, origins)} is not restored from this point, and keeps its present data"
         for name in self.volumes:
             if users := [each["spec"]["name"] for each in self.others if name in named_volumes_of(each)]:
-                yield f"volume {name} is also used by {', '.join(users)}, which will restart with the restored data"
+                volume = own_volume(name, origins)
+                yield f"volume {volume} is also used by {', '.join(users)}, which will restart with the restored data"
 
 
 def restore_scope(api: Client, vm: ShownVm, *, is_snapshot: bool = False) -> ServiceRestore:
@@ -179,10 +184,10 @@ def plan_service_restore(account: Account, vm: ShownVm, source: Source, key: Key
 
     name, app_vm, number = vm["spec"]["name"], vm["spec"]["runs_in"], source[1]["number"]
     if not is_reachable(account.api, vm):
-        message = f"cannot restore {name} alone: {app_vm}, in which it runs, is not on a reachable node"
+        message = f"cannot restore {own_name(name)} alone: {own_name(app_vm)}, in which it runs, is not on a reachable node"
         raise ConflictError(message, hint=f"first bring back all its services: formation vm recover {app_vm}")
     if to not in ("", node_id_of(vm)):
-        message = f"cannot restore {name} on another node: it runs in {app_vm}"
+        message = f"cannot restore {own_name(name)} on another node: it runs in {own_name(app_vm)}"
         raise ConflictError(message, hint=f"omit --to, or first move all its services: formation vm migrate {app_vm}")
     if not is_held(source[1]):
         raise ConflictError(
@@ -194,7 +199,7 @@ def plan_service_restore(account: Account, vm: ShownVm, source: Source, key: Key
     volumes = tuple(name for name in scope.volumes if name in dict(manifest.disks))
     if not volumes and ROOT_DISK not in dict(manifest.disks):
         raise ConflictError(
-            f"point {number} has no volume that {name} writes to; nothing was changed",
+            f"point {number} has no volume that {own_name(name)} writes to; nothing was changed",
             hint=f"get its files with formation backup cp, or restore all services: formation backup restore {app_vm} {number}",
         )
     return dataclasses.replace(scope, volumes=volumes)

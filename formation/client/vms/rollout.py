@@ -23,6 +23,7 @@ from formation.client.vms.waiting import watch_vm
 from formation.core.errors import DeniedError, FormationError, QuorumError
 from formation.core.event import ValuePut, VmScaled
 from formation.core.model.activity import Activity, rollout_key
+from formation.core.own_names import own_name
 from formation.core.scaling import Scaling
 from formation.core.units import format_duration
 from formation.releases import Capability
@@ -51,7 +52,7 @@ class ServiceRollout:
             for vm in running:
                 if vm["vm_id"] not in reported:
                     reported.add(vm["vm_id"])
-                    self.note(f"{label_of(vm)} is running on {vm['node']}")
+                    self.note(f"{own_name(label_of(vm))} is running on {vm['node']}")
             if len(running) >= count:
                 return None
             # A standby replica replaces one that has failed, but not one that its node keeps trying.
@@ -100,11 +101,11 @@ class ServiceRollout:
             yield
             return
         try:
-            self.note(f"Starting {label_of(extra)} first, so that the service stays available.")
+            self.note(f"Starting {own_name(label_of(extra))} first, so that the service stays available.")
             if all(
                 map(is_standby, watch_vm(self.account.api, extra["vm_id"], timeout_s=min(self.timeout_s, PLACEMENT_WAIT_S_MAX)))
             ):
-                self.warn(f"no node has capacity for {label_of(extra)}; the service is unavailable while it restarts")
+                self.warn(f"no node has capacity for {own_name(label_of(extra))}; the service is unavailable while it restarts")
             self._await_serving(extra["vm_id"])
             yield
         finally:
@@ -137,11 +138,11 @@ class ServiceRollout:
             if vm.get("serving") or vm["spec"]["desired"] != "running" or is_standby(vm):
                 return self.tick("")
             name, why = label_of(vm), reason_of(vm) or "its published port does not accept connections from outside the VM"
-            if failure := f"{name} failed: {why}" if vm["phase"] in ENDED_PHASES else start_failure(vm):
+            if failure := f"{own_name(name)} failed: {why}" if vm["phase"] in ENDED_PHASES else start_failure(vm):
                 break
-            self.tick(f"{name} to serve ({why if vm['phase'] == 'running' else vm['phase']})")
+            self.tick(f"{own_name(name)} to serve ({why if vm['phase'] == 'running' else vm['phase']})")
         raise FormationError(
-            failure or f"{name} does not serve after {format_duration(self.timeout_s)}: {why}",
+            failure or f"{own_name(name)} does not serve after {format_duration(self.timeout_s)}: {why}",
             hint=f"the remaining replicas were not changed; see the cause with: formation vm logs {name}",
         )
 

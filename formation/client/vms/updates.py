@@ -24,6 +24,7 @@ from formation.core.errors import ConflictError, FormationError
 from formation.core.event import VmRedefined, VmTrialRequested, VmUpdated
 from formation.core.health import HealthCheck
 from formation.core.model.workload.trial import default_trial_timeout_s
+from formation.core.own_names import own_name
 from formation.core.spec import Definition, VmRecord, VmSpec, check_vm_spec, definition_of, repeats_guest_port, with_definition
 
 # The previous version may have logged a lot since the revert.
@@ -149,7 +150,9 @@ def rollback(
     spec = spec_of(vm)
     if spec.previous is None:
         why = "its last update was already reverted" if spec.reverted else "no previous version is recorded"
-        raise ConflictError(f"cannot roll back {spec.name}: {why}", hint=f"formation vm update {spec.name} --image IMAGE")
+        raise ConflictError(
+            f"cannot roll back {own_name(spec.name)}: {why}", hint=f"formation vm update {spec.name} --image IMAGE"
+        )
     if fresh_root is None:
         fresh_root = spec.app is not None and spec.trial is None
     redefine(api, signer, vm, spec.previous, fresh_root=fresh_root, trial_timeout_s=trial_timeout_s)
@@ -190,7 +193,7 @@ def await_update(
             raise FormationError(failure, hint=f"formation vm logs {spec.name}")
         raise late_error(vm, "has not restarted with the update" if spec.trial is None else "is still on trial", timeout_s)
     if vm["phase"] == "failed" and spec.desired == "running" and spec.job is None:
-        raise FormationError(f"{spec.name} failed: {vm['reason']}", hint=f"formation vm logs {spec.name}")
+        raise FormationError(f"{own_name(spec.name)} failed: {vm['reason']}", hint=f"formation vm logs {spec.name}")
     return UpdateResult(is_reverted=False, reason="", log_tail="", vm=vm)
 
 

@@ -11,6 +11,7 @@ from formation.api.vms import GET_VM, ShownVm
 from formation.client.polling import POLL_INTERVAL_S, SHORT_INTERVAL_S, poll
 from formation.client.vms.condition import STARTING_PHASES, has_reached, is_change_applied, is_failing, label_of, shown_phase
 from formation.core.errors import QuorumError
+from formation.core.own_names import own_name
 from formation.core.units import format_duration
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ def late_error(vm: ShownVm, what: str, timeout_s: float) -> QuorumError:
     state = ": ".join(filter(None, (shown_phase(vm), vm["reason"])))
     is_settled = vm["phase"] == vm["spec"]["desired"] and is_change_applied(vm)
     return QuorumError(
-        f"{label_of(vm)} {what} after {format_duration(timeout_s)}; it is {state}",
+        f"{own_name(label_of(vm))} {what} after {format_duration(timeout_s)}; it is {state}",
         hint=f"{'' if is_settled else 'the cluster keeps trying: '}formation vm show {label_of(vm)}",
     )
 

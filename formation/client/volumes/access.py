@@ -31,6 +31,7 @@ from formation.client.volumes import TRANSFER_NAME, Volume, Volumes
 from formation.core.errors import ConflictError, FormationError, NotFoundError
 from formation.core.event import Event, VmDeleted
 from formation.core.model.copies import CopyPolicy
+from formation.core.own_names import own_name
 from formation.core.spec import Desired, VmPhase
 from formation.core.spec.mounts import mounted_at
 
@@ -92,7 +93,7 @@ class Access:
         """Stop VMs one after the other."""
         for vm in vms:
             spec = spec_of(vm)
-            self._meter.begin(f"stopping {spec.name}")
+            self._meter.begin(f"stopping {own_name(spec.name)}")
             self._submit(desire_of(self._read(vm["vm_id"]), Desired.STOPPED), vm["vm_id"])
             timeout_s = STOP_TIMEOUT_S + ((spec.process and spec.process.stop_timeout_s) or 0)
             await_vm(self._api, vm["vm_id"], _is_resting, what="has not stopped", timeout_s=timeout_s, on_tick=self._tick)

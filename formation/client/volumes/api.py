@@ -6,7 +6,7 @@ import gzip
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
@@ -16,6 +16,7 @@ from formation.client.trees.progress import Meter, OnProgress
 from formation.client.volumes import Volume, Volumes
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.model.workload.copied import DATA_DIRECTORY
+from formation.core.own_names import own_name
 
 if TYPE_CHECKING:
     from formation.client.trees.archive import Archive
@@ -35,6 +36,13 @@ class Content:
     volume: Volume
     subpath: str = ""
     is_file: bool = False
+    source: str = field(default="", compare=False)
+    """The path of the bind mount; empty for a whole volume."""
+
+    @property
+    def label(self) -> str:
+        """What the owner calls the volume."""
+        return self.source or self.volume.name
 
 
 class VolumesWithFiles(Volumes):
@@ -61,7 +69,10 @@ class VolumesWithFiles(Volumes):
                     raise UsageError(f"volume {name} holds {sources}", hint="name one of them in the project's directory")
                 for subpath, mount in found.items():
                     return Content(
-                        volume=volume or self.get(mount["volume"]), subpath=subpath, is_file=bool(mount.get("is_file"))
+                        volume=volume or self.get(mount["volume"]),
+                        subpath=subpath,
+                        is_file=bool(mount.get("is_file")),
+                        source=mount["source"],
                     )
         if volume is None:
             raise NotFoundError(f"app {app} has no volume for {name}", hint=f"formation app show {app} lists its mounts")
@@ -97,13 +108,15 @@ class VolumesWithFiles(Volumes):
         content, meter = self._content_of(name), Meter(on_progress, "starting")
         volume = content.volume
         if node and volume.node not in ("", node):
-            raise ConflictError(f"volume {volume.name} is on {volume.node}", hint="a node can be chosen only for a new volume")
+            raise ConflictError(
+                f"volume {content.label} is on {volume.node}", hint="a node can be chosen only for a new volume"
+            )
         with _opened_source(source, is_file=content.is_file, on_progress=on_progress) as tree:
             access = self._access(content, meter, on_warning)
             # An app VM can write to a volume that its containers only read.
             if volume.record["is_read_only"] and not access.is_temporary and "services" not in volume.record:
                 raise ConflictError(
-                    f"{volume.record['vm']} mounts volume {volume.name} read-only",
+                    f"{own_name(volume.record['vm'])} mounts volume {content.label} read-only",
                     hint=f"formation volume detach {volume.name}",
                 )
             confirm = may_stop if callable(may_stop) else lambda _: may_stop
@@ -132,7 +145,7 @@ class VolumesWithFiles(Volumes):
 
         content, meter = self._content_of(name), Meter(on_progress, "starting")
         if content.volume.state == "new":
-            raise NotFoundError(f"volume {content.volume.name} is empty: no VM has used it", hint="formation volume list")
+            raise NotFoundError(f"volume {content.label} is empty: no VM has used it", hint="formation volume list")
         access = self._access(content, meter, lambda _: None)
         is_live = any(map(is_active, access.users()))
         with (

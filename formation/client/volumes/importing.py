@@ -19,6 +19,7 @@ from formation.client.trees.transfer import Transferred, check_replaceable, impo
 from formation.client.vms.maintenance import runs_commands
 from formation.client.volumes.access import Access, is_active
 from formation.core.errors import ConflictError, FormationError
+from formation.core.own_names import own_name
 
 
 def run_import(
@@ -39,7 +40,8 @@ def run_import(
         with suppress(OldRuntimeError, NotMountedError), open_channel(access.connect_live(), meter, may_write=False) as channel:
             check_replaceable(channel, subpath, replaces=replaces)
     if (names := [vm["spec"]["name"] for vm in to_start]) and not confirm(names):
-        raise ConflictError(f"the import would stop {', '.join(names)} until it is complete", hint="confirm it: --yes")
+        stopped = ", ".join(map(own_name, names))
+        raise ConflictError(f"the import would stop {stopped} until it is complete", hint="confirm it: --yes")
     is_incomplete = False
     try:
         access.stop(to_start)

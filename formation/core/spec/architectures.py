@@ -19,6 +19,7 @@ from msgspec import UNSET, UnsetType
 from formation.core.errors import UsageError
 from formation.core.ids import check_digest
 from formation.core.linux.architecture import AMD64, ARCHITECTURES, ARM64
+from formation.core.own_names import own_name
 from formation.core.spec.kept_data import keeps_data
 from formation.core.spec.records import Definition, VmSpec
 
@@ -131,6 +132,6 @@ def check_architectures(spec: VmSpec) -> None:
         raise UsageError("other_images: an image or an architecture is repeated", hint="give one image for each architecture")
     if others and keeps_data(spec):
         raise UsageError(
-            f"{spec.name} has data, so it cannot have images for both {' and '.join(sorted(images_of(spec)))}",
+            f"{own_name(spec.name)} has data, so it cannot have images for both {' and '.join(sorted(images_of(spec)))}",
             hint="choose one architecture, with --platform or with platform in the Compose file",
         )

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from formation.core.errors import ConflictError, UsageError
 from formation.core.ids import check_label
+from formation.core.own_names import own_name
 from formation.core.spec.definition import without_history
 from formation.core.spec.records import VmRecord, VmSpec
 
@@ -55,7 +56,7 @@ def check_may_clone(spec: VmSpec) -> None:
     check_may_run_alone(spec)
     if spec.is_app_vm:
         raise ConflictError(
-            f"cannot clone {spec.name}: its disks belong to all of its services",
+            f"cannot clone {own_name(spec.name)}: its disks belong to all of its services",
             hint="clone one of the services, or deploy a second app with formation up -p NAME",
         )
 
@@ -72,7 +73,7 @@ def check_may_run_alone(spec: VmSpec) -> None:
     """Raise `ConflictError` if a container must not start in a VM of its own."""
     if lost := lost_in_own_vm(spec):
         raise ConflictError(
-            f"in a VM of its own, {spec.name} would start without {lost[0]}",
+            f"in a VM of its own, {own_name(spec.name)} would start without {lost[0]}",
             hint="copy its whole app with formation app clone, or get its files with formation backup extract",
         )
 

@@ -19,6 +19,7 @@ from formation.core.errors import ConflictError, NotFoundError
 from formation.core.model.copies import BackupSet, PointRef, SavedContainer
 from formation.core.model.workload.copied import hidden_path
 from formation.core.model.workload.guest import BoundMount, GuestOptions, SharedMount
+from formation.core.own_names import own_name
 from formation.core.spec.containers import as_own_vm, mounted_volumes
 from formation.core.spec.records import Snapshot, SnapshotWish, VmRecord, VmSpec, VolumeSpec
 
@@ -111,7 +112,9 @@ def lone_spec(container: VmSpec, app_vm: VmSpec) -> VmSpec:
     """Return the spec of a VM that has as its own disks what a container mounts. Raises `ConflictError`."""
     spec, names = as_own_vm(container), mounted_volumes(container)
     if absent := names - {volume.name for volume in app_vm.volumes}:
-        raise ConflictError(f"the point lacks volume {min(absent)} of {spec.name}", hint=f"formation backup list {spec.name}")
+        raise ConflictError(
+            f"the point lacks volume {min(absent)} of {own_name(spec.name)}", hint=f"formation backup list {spec.name}"
+        )
     guest, volumes, bound = spec.guest or GuestOptions(), [], []
     for volume in (each for each in app_vm.volumes if each.name in names):
         disk, further = _as_disk(volume, [each for each in guest.shared if each.volume == volume.name])

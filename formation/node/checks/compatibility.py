@@ -9,6 +9,7 @@ from formation.core.event import Event, VmRecovered, VmRecoveredFromPoint, VmSub
 from formation.core.event.volumes import VolumeRecovered, VolumesRestored
 from formation.core.model.copies import PointRef
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
+from formation.core.own_names import own_name
 from formation.core.spec import VmSpec
 from formation.core.spec.architectures import architecture_of, architectures_of, images_of, why_cannot_run
 from formation.core.spec.containers import containers_of
@@ -32,7 +33,7 @@ class ArchitectureChecks:
                 raise NotFoundError(f"no node has image {digest[:19]}…", hint="build the image first: formation image build")
             if (has := self._architecture_of(digest)) != wanted:
                 raise ConflictError(
-                    f"image {digest[:19]}… is for {has}, but {spec.name} would run it as {wanted}",
+                    f"image {digest[:19]}… is for {has}, but {own_name(spec.name)} would run it as {wanted}",
                     hint=f"use an image for linux/{wanted}; a new {has} VM needs a client from version 0.3.0 on",
                 )
 
@@ -59,7 +60,7 @@ class ArchitectureChecks:
         point = source and source.point(ref.number)
         if point and (wrote := self._architecture_of(point.image)) not in ("", *images_of(spec)):
             raise ConflictError(
-                f"point {ref.number} was taken on {wrote}, and {spec.name} is {' or '.join(images_of(spec))}",
+                f"point {ref.number} was taken on {wrote}, and {own_name(spec.name)} is {' or '.join(images_of(spec))}",
                 hint="restore it as a new VM, with a client from version 0.3.0 on: formation backup restore",
             )
 
@@ -101,6 +102,7 @@ def check_service_recovery(local: LocalNode, event: Event, object_id: str) -> No
             affects_others = has_other_data(app_vm.spec, vm.spec, siblings)
             if affects_others and not stays and (node_id == local.node_id or local.is_live_member(node_id)):
                 raise ConflictError(
-                    f"{vm.spec.name} runs in {vm.spec.runs_in}, so this would replace the disks of all services there",
+                    f"{own_name(vm.spec.name)} runs in {own_name(vm.spec.runs_in)}, "
+                    "so this would replace the disks of all services there",
                     hint=f"if you mean that, name that VM: formation vm recover {vm.spec.runs_in}",
                 )

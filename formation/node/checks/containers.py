@@ -6,6 +6,7 @@ from formation.core.errors import ConflictError, DeniedError
 from formation.core.event import RecordKind, VmDesired
 from formation.core.event.apps import AppReleased
 from formation.core.grants import Role
+from formation.core.own_names import own_name
 from formation.core.spec import Desired, VmRecord, VmSpec
 from formation.core.spec.containers import enclosing_vm_id, without_containers
 from formation.core.spec.service_backups import snapshot_point
@@ -26,7 +27,8 @@ def check_may_operate_app_vm(local: LocalNode, vm: VmRecord, account_id: str, *,
     service_ids = local.state.replica.state.membership.service_ids(enclosing_vm_id(vm))
     if not all(_is_operator(local, vm_id, account_id) for vm_id in service_ids):
         raise DeniedError(
-            f"{vm.spec.name} runs in {vm.spec.runs_in}, and only an operator of all services there may {action}",
+            f"{own_name(vm.spec.name)} runs in {own_name(vm.spec.runs_in or '')}, "
+            f"and only an operator of all services there may {action}",
             hint=f"ask its owner to do that, or to grant you the operator role on them or on {vm.spec.runs_in}",
         )
 
@@ -63,7 +65,7 @@ def check_new_member(local: LocalNode, spec: VmSpec, owner: str) -> None:
     if spec.runs_in:
         app_vm = local.state.replica.state.cell(RecordKind.VM, spec.runs_in_id or "")
         if void := void_container(spec, owner, app_vm):
-            raise ConflictError(f"cannot create {spec.name}: {void}", hint="formation up")
+            raise ConflictError(f"cannot create {own_name(spec.name)}: {void}", hint="formation up")
 
 
 def check_layout(local: LocalNode, event: AppReleased, owner: str) -> None:
@@ -76,7 +78,7 @@ def check_layout(local: LocalNode, event: AppReleased, owner: str) -> None:
             if mounts and (spec.app in own_vms or not spec.runs_in or any(each.is_copied for each in mounts)):
                 raise ConflictError(
                     f"{service.name} would need a file server for volume {mounts[0].volume}, which this client cannot add "
-                    f"beside {layout.app_vm.name}; nothing was changed",
+                    f"beside {own_name(layout.app_vm.name)}; nothing was changed",
                     hint=f"upgrade the client to {Capability.APP_VMS.since}, or first run: formation down -p {event.name}",
                 )
     held: set[str] = set()

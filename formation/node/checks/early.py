@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from formation.core.errors import ConflictError
+from formation.core.own_names import own_name
 from formation.core.spec import VmRecord
 from formation.node.queries.local import LocalNode
 from formation.vmm.allocator.limits import NO_USAGE, eviction_reason, usage_of
@@ -17,9 +18,9 @@ def check_start(local: LocalNode, why: Explanations, reservations: Reservations,
     name, node = vm.spec.name, local.node_name(vm.placement.node_id)
     if vm.vm_id in reservations.sharing(vm.placement.node_id).policy.evicted:
         cause, _, hint = eviction_reason(vm.vm_id, node, vm_name=name).partition("; ")
-        raise ConflictError(f"cannot start {name}: it was {cause}", hint=hint)
+        raise ConflictError(f"cannot start {own_name(name)}: it was {cause}", hint=hint)
     raise ConflictError(
-        f"cannot start {name} on {node}, which has its disks: {shortfall}",
+        f"cannot start {own_name(name)} on {node}, which has its disks: {shortfall}",
         hint=f"stop another VM there (formation account usage), or make this one smaller: formation vm resize {name}",
     )
 
@@ -32,6 +33,6 @@ def check_transfer(local: LocalNode, reservations: Reservations, vm: VmRecord, n
     needs = usage_of(reservations.held(vm), snapshot_mib=reservations.snapshot_mib(vm))
     if violation := reservations.violation(node, vm.vm_id, new_owner, had=NO_USAGE, needs=needs):
         raise ConflictError(
-            f"cannot take over {vm.spec.name} on {node.name}: {violation}",
+            f"cannot take over {own_name(vm.spec.name)} on {node.name}: {violation}",
             hint=f"or its owner can move it to another node first: formation vm migrate {vm.spec.name}",
         )

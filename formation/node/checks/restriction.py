@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from formation.core.errors import ConflictError, DeniedError
 from formation.core.model.restriction import is_within, permits
+from formation.core.own_names import own_name
 from formation.core.spec import VmRecord, VmSpec
 from formation.core.spec.containers import check_may_clone
 from formation.core.spec.kept_data import is_disposable
@@ -16,7 +17,8 @@ def check_relay(local: LocalNode, only_on: Sequence[str], relay: str, *, name: s
     """Raise DeniedError if the data of a restricted VM would pass through the node `relay`, which its owner has not named."""
     if not permits(only_on, relay):
         raise DeniedError(
-            f"{name} is restricted to {_names(local, only_on)}, so its data may not pass through {local.node_name(relay)}",
+            f"{own_name(name)} is restricted to {_names(local, only_on)}, "
+            f"so its data may not pass through {local.node_name(relay)}",
             hint="run the command on one of those nodes, or connect to one: formation context add",
         )
 
@@ -28,7 +30,8 @@ def check_clone(local: LocalNode, spec: VmSpec) -> None:
         check_may_clone(source.spec)
     if source is not None and not is_within(spec.only_on, source.spec.only_on):
         raise ConflictError(
-            f"cannot clone {source.spec.name}: it is restricted to {_names(local, source.spec.only_on)}, and the clone is not",
+            f"cannot clone {own_name(source.spec.name)}: "
+            f"it is restricted to {_names(local, source.spec.only_on)}, and the clone is not",
             hint="give the clone the same only_on, as formation vm clone does",
         )
 
@@ -45,7 +48,7 @@ def check_holder_stays(local: LocalNode, vm: VmRecord, only_on: Sequence[str]) -
     name, old, new = vm.spec.name, local.node_name(holder), local.node_name(only_on[0])
     both = "" if permits(vm.spec.only_on, only_on[0]) else f"formation vm update {name} --only-on {old} --only-on {new}, then "
     raise ConflictError(
-        f"cannot restrict {name} to {_names(local, only_on)}: its disks are on {old}; nothing was changed",
+        f"cannot restrict {own_name(name)} to {_names(local, only_on)}: its disks are on {old}; nothing was changed",
         hint=(
             f"move it first: {both}formation vm migrate {name} --to {new} "
             f"(if {old} is lost: formation vm recover {name} --to {new}), then repeat this command"

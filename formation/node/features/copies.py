@@ -9,6 +9,7 @@ from functools import partial
 from formation.api.node import Trouble
 from formation.core.clock import NS_PER_S
 from formation.core.model.copies import CopyState, CopySummary
+from formation.core.own_names import own_name
 from formation.core.spec.containers import without_containers
 from formation.node.feature import Feature, Findings
 from formation.node.observability.doctor import Finding, Mark, ok
@@ -87,7 +88,7 @@ def copies_finding(vms: Sequence[tuple[str, CopySummary]]) -> Finding:
             if summary.state is state:
                 by_cause.setdefault(summary.cause, []).append((name, summary))
         for cause, group in by_cause.items():
-            names, (first, summary) = some_names(name for name, _ in group), group[0]
+            names, (first, summary) = some_names(own_name(name) for name, _ in group), group[0]
             fix = summary.fix or f"formation vm show {first} shows the progress"
             problems.append(Finding(mark, f"{names}: {text} ({cause})", fix=fix))
     if not problems:

@@ -12,6 +12,7 @@ import trio
 from formation.core.errors import FormationError
 from formation.core.model.workload.host.access import LAN_ADDRESS
 from formation.core.model.workload.host.lan import LanProblem, decode_problem
+from formation.core.own_names import own_name
 from formation.core.spec import VmRecord
 from formation.core.spec.lan import is_on_host_network
 from formation.net.access import AllowedAccess
@@ -65,7 +66,7 @@ def _missing_address(record: VmRecord, problem: LanProblem) -> Problem:
     return Problem(
         kind="lan",
         subject=record.vm_id,
-        text=f"{record.spec.name} has no address on the LAN: {problem.cause}",
+        text=f"{own_name(record.spec.name)} has no address on the LAN: {problem.cause}",
         hint=problem.hint,
         account=record.owner,
         app=record.spec.app_name,

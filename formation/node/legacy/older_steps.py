@@ -25,6 +25,7 @@ from formation.core.event import (
 from formation.core.event.volumes import VolumeAttached, VolumeDetached
 from formation.core.failover import policy_of
 from formation.core.intent import SignedIntent
+from formation.core.own_names import own_name
 from formation.core.spec import Definition, Desired, VmSpec
 from formation.core.spec.containers import mounted_volumes
 from formation.node.legacy.separate_view import SeparateView, separate_view
@@ -61,7 +62,9 @@ class OlderSteps:
             _check_released(local, shown, spec.named_volumes)
             absent = set(spec.named_volumes).difference(shown.app_vm.spec.named_volumes)
             if is_file_server(spec) and absent:
-                raise ConflictError(f"{shown.app_vm.spec.name} lacks volume {min(absent)}", hint="run the command again")
+                raise ConflictError(
+                    f"{own_name(shown.app_vm.spec.name)} lacks volume {min(absent)}", hint="run the command again"
+                )
             return is_file_server(spec)
         if isinstance(event, VolumeAttached):
             _check_released(local, shown, [event.volume.name])

@@ -17,6 +17,7 @@ from formation.core.errors import ConflictError, DecodeError, DeniedError, Usage
 from formation.core.grants import Role
 from formation.core.intent import SignedIntent, check_intent, parse_intent
 from formation.core.model.workload.workflow import Workflow
+from formation.core.own_names import own_name
 from formation.core.spec import VmRecord
 from formation.node.http.route import CLIENT_VERSION_HINT, RouteRequest
 from formation.node.queries.local import LocalNode
@@ -84,7 +85,7 @@ async def verify_operator_permit(
         vm = local.find_vm(permit.intent.object_id)
         if permit.intent.verb not in verbs or not has_role(local, vm.vm_id, permit.account_id, Role.OPERATOR):
             raise DeniedError(
-                f"only the owner of {vm.spec.name} or an account with the operator role may {action}", hint=OWNER_HINT
+                f"only the owner of {own_name(vm.spec.name)} or an account with the operator role may {action}", hint=OWNER_HINT
             )
         _check_key_in_force(local, permit)
         check_placed_here(local, vm)
@@ -117,7 +118,7 @@ def has_role(local: LocalNode, vm_id: str, account_id: str, least: Role) -> bool
 def check_placed_here(local: LocalNode, vm: VmRecord) -> None:
     """Raise `ConflictError` unless this node holds the VM."""
     if vm.placement is None or vm.placement.node_id != local.node_id:
-        raise ConflictError(f"{vm.spec.name} is no longer on this node", hint="try again")
+        raise ConflictError(f"{own_name(vm.spec.name)} is no longer on this node", hint="try again")
 
 
 def _signed_permit(local: LocalNode, raw: bytes) -> SignedIntent:

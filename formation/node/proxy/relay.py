@@ -12,6 +12,7 @@ import structlog
 
 from formation.core.errors import ConflictError, DecodeError, DeniedError, UnavailableError
 from formation.core.ids import NodeId
+from formation.core.own_names import own_name, vm_title
 from formation.core.spec import VmRecord
 from formation.node.http.route import RouteRequest
 from formation.node.proxy.permit import OWNER_HINT, parse_permit
@@ -26,7 +27,9 @@ VERSION_HINT = "check that both nodes run the same version: formation node list"
 def holder_of(vm: VmRecord) -> NodeId:
     """Return the node that holds a VM, or raise `ConflictError`."""
     if vm.placement is None:
-        raise ConflictError(f"{vm.spec.name} has not been placed on a node yet", hint=f"formation vm why {vm.spec.name}")
+        raise ConflictError(
+            f"{own_name(vm.spec.name)} has not been placed on a node yet", hint=f"formation vm why {vm.spec.name}"
+        )
     return NodeId(vm.placement.node_id)
 
 
@@ -42,10 +45,11 @@ def find_holder(local: LocalNode, request: RouteRequest, permit: bytes, *, verb:
         intent = parse_permit(permit).intent
         if (intent.verb, intent.object_id) != (verb, vm.vm_id):
             raise DeniedError(
-                f"the permit is not valid for {verb} of VM {vm.spec.name}", hint="sign a separate permit for each request"
+                f"the permit is not valid for {verb} of {vm_title(vm.spec.name)}",
+                hint="sign a separate permit for each request",
             )
     elif holder != local.node_id or not request.is_local:
-        raise DeniedError(f"{verb} of {vm.spec.name} needs its owner's signature", hint=OWNER_HINT)
+        raise DeniedError(f"{verb} of {own_name(vm.spec.name)} needs its owner's signature", hint=OWNER_HINT)
     return vm, holder
 
 

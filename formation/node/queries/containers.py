@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from formation.api.vms import AppVm
 from formation.core.model.copies import CopyPolicy
 from formation.core.model.workload.reasons import WAITING_PREFIX, Reason, parse_reason
+from formation.core.own_names import own_name
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec, VolumeSpec
 
 _ENDED = (VmPhase.STOPPED, VmPhase.FAILED)
@@ -43,7 +44,7 @@ def describe_app_vm(container: VmRecord, app_vm: VmRecord, own_policy: CopyPolic
     spec["copies"] = own_policy or app_vm.spec.copies
     status: dict[str, object] = {"copy": app_vm.status.copy}
     if app_vm.status.rest and not container.status.rest:
-        status["rest"] = f"{app_vm.status.rest} (in {app_vm.spec.name})"
+        status["rest"] = f"{app_vm.status.rest} (in {own_name(app_vm.spec.name)})"
     if app_vm.status.revision < app_vm.spec.revision:
         # A client waits for equal revisions, also after a request that was passed on to the app VM.
         status["revision"] = min(container.status.revision, container.spec.revision - 1)

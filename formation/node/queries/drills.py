@@ -26,7 +26,5 @@ def list_drills(local: LocalNode, viewer: str) -> list[ShownDrill]:
     )
     rows = list[ShownDrill]()
     for workflow in shown:
-        reword = local.own_names(workflow.owner).reword
-        found = shown_drills(workflow, local.state.view.apps(), local.now_ms())
-        rows += [row | {"text": reword(row["text"]), "cause": reword(row["cause"])} for row in found]
+        rows += shown_drills(workflow, local.state.view.apps(), local.now_ms())
     return sorted(rows, key=lambda row: (row["app"], row["target"]))

@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from formation.core.model.workload.use import DiskFill, DiskLimit, VmUse
+from formation.core.own_names import own_name
 from formation.core.spec import ROOT_DISK, VmRecord
 from formation.core.units import format_size
 from formation.node.owner.problem import Problem
 
 
-def full_disks(vm: VmRecord, use: VmUse | None, *, node_name: str, others: Sequence[VmRecord] = ()) -> list[Problem]:
-    """Return a problem for each writable disk that is nearly full and cannot grow. `others` are all VMs."""
+def full_disks(
+    vm: VmRecord, use: VmUse | None, *, node_name: str, name_of: Callable[[str], str] = str, others: Sequence[VmRecord] = ()
+) -> list[Problem]:
+    """Return a problem for each writable disk that is nearly full and cannot grow.
+
+    Args:
+      name_of: returns what the owner calls a volume.
+      others: all VMs.
+    """
     writable = (ROOT_DISK, *(volume.name for volume in vm.spec.volumes if not volume.is_read_only))
     return [
         Problem(
             kind="volume",
             subject=f"{vm.vm_id}/{disk.name}",
-            text=_text(vm, disk, node_name),
+            text=_text(vm, disk, node_name, name_of),
             hint=_clone_hint(vm, disk, others) or _hint(vm, disk, node_name),
             account=vm.owner,
             app=vm.spec.app_name,
@@ -28,8 +36,8 @@ def full_disks(vm: VmRecord, use: VmUse | None, *, node_name: str, others: Seque
     ]
 
 
-def _text(vm: VmRecord, disk: DiskFill, node_name: str) -> str:
-    subject = f"{'the root disk' if disk.name == ROOT_DISK else f'volume {disk.name}'} of {vm.spec.name}"
+def _text(vm: VmRecord, disk: DiskFill, node_name: str, name_of: Callable[[str], str]) -> str:
+    subject = f"{'the root disk' if disk.name == ROOT_DISK else f'volume {name_of(disk.name)}'} of {own_name(vm.spec.name)}"
     if disk.inode_percent > disk.percent:
         return f"{subject} is {disk.inode_percent}% full by its number of files"
     causes = {

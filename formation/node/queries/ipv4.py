@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from formation.core.errors import ConflictError
 from formation.core.event import Ipv4RangeProposed
+from formation.core.own_names import own_name
 from formation.core.spec import VmPhase
 from formation.core.units import format_names
 from formation.node.settings import NodeSettings
@@ -60,12 +61,14 @@ def ipv4_problems(view: View, settings: NodeSettings, *, name_of: Callable[[str]
     on_mesh = [vm for vm, node in placed if node is not None and node.has_vm_mesh]
     if names := [vm.spec.name for vm in on_mesh if view.ipv4_address(vm.vm_id) is None]:
         yield Problem(
-            f"{network} is full, so these VMs have no IPv4 address: {_some(names)}",
+            f"{network} is full, so these VMs have no IPv4 address: {_some(map(own_name, names))}",
             "delete unused VMs, or " + _SET_RANGE.format("a larger range that contains this one"),
         )
     running = [vm for vm in on_mesh if vm.status.phase is VmPhase.RUNNING and view.ipv4_address(vm.vm_id) is not None]
     if names := [vm.spec.name for vm in running if view.guest_ipv4_address(vm.vm_id) is None]:
-        yield Problem(f"these VMs run without their IPv4 address: {_some(names)}", f"formation vm restart {min(names)}")
+        yield Problem(
+            f"these VMs run without their IPv4 address: {_some(map(own_name, names))}", f"formation vm restart {min(names)}"
+        )
 
 
 def _some(names: Iterable[str]) -> str:

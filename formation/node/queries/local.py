@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from formation.apps.engine.origins import origins_of_app
-from formation.compose.own_names import Origins, OwnNames
+from formation.apps.planning.origins import origins_of_app, text_about
 from formation.core.clock import NS_PER_MS, NS_PER_S, Clock
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.ids import AccountId, NodeId, node_id_of, pick_by_name_or_prefix, public_key_of_account, public_key_of_node
 from formation.core.linux.architecture import AMD64
 from formation.core.manifest import Manifest
 from formation.core.model.workload.docker_names import ProjectNames, project_names_key, read_names
+from formation.core.own_names import Origins, is_generated_volume, own_volume
 from formation.core.spec import VmRecord
 from formation.core.spec.architectures import offered_architecture
 from formation.node.owner.household import Household
@@ -84,18 +84,24 @@ class LocalNode:
         app_vm = self.state.view.vm(record.spec.runs_in_id, level) if record.spec.runs_in_id else None
         return app_vm or record
 
-    def own_names(self, owner: str = "") -> OwnNames:
-        """Return what rewrites messages about the apps of an account, or of all accounts."""
+    def origins(self, owner: str) -> Origins:
+        """Return what an account calls the volumes and host folders of its apps. A sealed path stays sealed."""
+        view, origins = self.state.view, dict[str, str]()
+        for app in (each for each in view.apps() if each.owner == owner):
+            entry = view.value(owner, key := project_names_key(app.name))
+            names = read_names(key, entry.value if entry else None)
+            origins |= origins_of_app(app, names if isinstance(names, ProjectNames) else None)
+        return origins
 
-        def read_origins() -> Origins:
-            view, origins = self.state.view, dict[str, str]()
-            for app in (each for each in view.apps() if owner in ("", each.owner)):
-                entry = view.value(app.owner, key := project_names_key(app.name))
-                names = read_names(key, entry.value if entry else None)
-                origins |= origins_of_app(app, names if isinstance(names, ProjectNames) else None)
-            return origins
+    def own_volume(self, name: str, owner: str) -> str:
+        """Return what an account calls one of its volumes."""
+        return own_volume(name, self.origins(owner)) if is_generated_volume(name) else name
 
-        return OwnNames(read_origins)
+    def text_about(self, record: VmRecord, text: str) -> str:
+        """Put the owner's names into a text that a VM's guest or node has reported about it."""
+        if not text or record.spec.app is None:
+            return text
+        return text_about(text, (record.spec, self.enclosing_vm(record).spec), lambda: self.origins(record.owner))
 
     def node_name(self, node_id: str) -> str:
         """Return a node's advertised name, else its name in the manifest or invitation, else a prefix of its id."""

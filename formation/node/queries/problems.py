@@ -16,6 +16,7 @@ from formation.core.model.workload.reasons import (
     reports_kill_for_memory,
 )
 from formation.core.model.workload.runs import JobRun, RunOutcome, has_completed
+from formation.core.own_names import own_name
 from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.core.units import format_duration, format_names
 from formation.node.owner.problem import DELAY_S, Problem
@@ -35,11 +36,15 @@ _DOWN_REASONS = (Reason.STALLED, Reason.RESTARTING, Reason.CANNOT_RESTORE, Reaso
 
 
 def vm_problems(
-    vm: VmRecord, phase: VmPhase, reason: str, copies: CopySummary, *, node_name: str, now_ms: int
+    vm: VmRecord, phase: VmPhase, reason: str, copies: CopySummary, *, copy_problem: str = "", node_name: str, now_ms: int
 ) -> Iterator[Problem]:
-    """Return a VM's problems, given its reported phase and reason, and the name of its node."""
+    """Return a VM's problems, given its reported phase and reason, and the name of its node.
+
+    Args:
+      copy_problem: the problem in its status, with the owner's names.
+    """
     found = (_service(vm, phase, reason), _memory(vm, reason), _job(vm, now_ms), _failover(vm, node_name, now_ms))
-    for one in (*found, _folder(vm, reason), _copies(vm, copies)):
+    for one in (*found, _folder(vm, reason), _copies(vm, copies, copy_problem or vm.status.copy.problem)):
         if one is not None:
             yield replace(one, subject=vm.vm_id + one.subject, account=vm.owner, app=vm.spec.app_name, is_shared=True)
 
@@ -50,7 +55,7 @@ def _service(vm: VmRecord, phase: VmPhase, reason: str) -> Problem | None:
         return None
 
     def problem(state: str) -> Problem:
-        text = f"{name} {state}" + (f": {reason}" if reason else "")
+        text = f"{own_name(name)} {state}" + (f": {reason}" if reason else "")
         return Problem(kind="service", text=text, hint=f"formation vm show {name}; formation logs {name}")
 
     if vm.spec.is_in_maintenance and phase is VmPhase.STOPPED:
@@ -77,7 +82,7 @@ def _memory(vm: VmRecord, reason: str) -> Problem | None:
         return None
     return Problem(
         kind="memory",
-        text=f"{vm.spec.name} was killed because it used more memory than was left",
+        text=f"{own_name(vm.spec.name)} was killed because it used more memory than was left",
         hint=f"see formation vm show {vm.spec.name}; reserve more with mem_reservation, or limit other services with mem_limit",
         delay_s=0,
         is_event=True,
@@ -89,7 +94,7 @@ def _folder(vm: VmRecord, reason: str) -> Problem | None:
         return None
     fix = "repair what formation folder list shows" if FOLDER_FAILED in reason else "offer both folders as the same user"
     hint = f"on its node, {fix}; then run formation vm restart {vm.spec.runs_in or vm.spec.name}"
-    return Problem(kind="folder", text=f"{vm.spec.name}: {reason}", hint=hint)
+    return Problem(kind="folder", text=f"{own_name(vm.spec.name)}: {reason}", hint=hint)
 
 
 def _last_failure(vm: VmRecord) -> JobRun | None:
@@ -102,7 +107,9 @@ def _job(vm: VmRecord, now_ms: int) -> Problem | None:
     job, run, name = vm.spec.job, _last_failure(vm), vm.spec.name
     if job is None or run is None or vm.spec.desired is not Desired.RUNNING:
         return None
-    problem = Problem(kind="job", text=f"the job {name} failed: {run.result}", hint=f"formation job logs {name}", delay_s=0)
+    problem = Problem(
+        kind="job", text=f"the job {own_name(name)} failed: {run.result}", hint=f"formation job logs {name}", delay_s=0
+    )
     if job.schedule:
         return problem
     # The delay passes over a job that its owner runs in a terminal and removes at once.
@@ -118,7 +125,7 @@ def _failover(vm: VmRecord, node_name: str, now_ms: int) -> Problem | None:
         kind="failover",
         # The fence and the time change whenever the same node claims an expired lease again.
         subject=f"/{placement.node_id}",
-        text=f"{name} failed over from {source} to {node_name}{disks}",
+        text=f"{own_name(name)} failed over from {source} to {node_name}{disks}",
         hint=f"its latest writes may be missing; see formation vm show {name}",
         delay_s=0,
         is_event=True,
@@ -126,10 +133,12 @@ def _failover(vm: VmRecord, node_name: str, now_ms: int) -> Problem | None:
     )
 
 
-def _copies(vm: VmRecord, copies: CopySummary) -> Problem | None:
+def _copies(vm: VmRecord, copies: CopySummary, cause: str) -> Problem | None:
     def problem(state: str) -> Problem:
         name = vm.spec.name
-        return Problem(kind="copy", text=f"{name} has {state}: {copies.cause}", hint=copies.fix or f"formation vm show {name}")
+        return Problem(
+            kind="copy", text=f"{own_name(name)} has {state}: {copies.cause}", hint=copies.fix or f"formation vm show {name}"
+        )
 
     match copies.state:
         case CopyState.MISSING if vm.status.copy.is_restore_stuck:
@@ -138,8 +147,8 @@ def _copies(vm: VmRecord, copies: CopySummary) -> Problem | None:
             return problem("no current copy")
         case CopyState.DEGRADED:
             return replace(problem("fewer copies than requested"), delay_s=MINOR_DELAY_S)
-        case CopyState.ALONE if (cause := vm.status.copy.problem) not in ("", NO_OTHER_NODE):
-            text = f"{vm.spec.name} gets no new backups: {cause}"
+        case CopyState.ALONE if cause not in ("", NO_OTHER_NODE):
+            text = f"{own_name(vm.spec.name)} gets no new backups: {cause}"
             return Problem(kind="copy", text=text, hint="formation doctor", delay_s=MINOR_DELAY_S)
         case CopyState.STARTING:
             return replace(problem("no copy yet"), delay_s=FIRST_COPY_DELAY_S, is_expected=True)

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from formation.core.clock import COUNTER_BITS
 from formation.core.failover import could_host
+from formation.core.own_names import own_name
 from formation.core.spec import Desired, NodeRecord, VmRecord, VmSpec
 from formation.core.spec.architectures import architectures_of, offered_architecture, with_offer
 from formation.core.spec.kept_data import keeps_data
@@ -34,7 +35,7 @@ def missing_standby(vm: VmRecord, members: Sequence[NodeRecord], *, now_ms: int)
     return Problem(
         kind="standby",
         subject=vm.vm_id,
-        text=f"{spec.name} has no standby: {cause}, and {unable[0].name} "
+        text=f"{own_name(spec.name)} has no standby: {cause}, and {unable[0].name} "
         + (f"runs {offered}" if offered else "is an ARM host that needs version 0.3.0"),
         hint=hint,
         account=vm.owner,
@@ -62,7 +63,7 @@ def sole_image(vm: VmRecord, providers: Collection[str], members: Iterable[NodeR
     return Problem(
         kind="standby",
         subject=f"{vm.vm_id}/image",
-        text=f"{vm.spec.name} has no standby yet: only its own node has {image}",
+        text=f"{own_name(vm.spec.name)} has no standby yet: only its own node has {image}",
         hint=f"wait for the transfer, or run on {node.name}: formation image pull {user.image[:19]}",
         account=vm.owner,
         app=vm.spec.app_name,

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from formation.core.files.space import describe_disk
+from formation.core.own_names import own_name
 from formation.core.units import GIB, MIB, format_size
 from formation.node.owner.problem import Problem
 from formation.node.queries.local import LocalNode
@@ -33,7 +34,7 @@ def storage_problems(local: LocalNode, conditions: Conditions) -> Iterator[Probl
 
 def damage_problems(local: LocalNode, copies: Copies) -> Iterator[Problem]:
     """Yield a problem if this node has lately found damage in the copies that it holds."""
-    if names := ", ".join(sorted(copies.stores.damaged())):
+    if names := ", ".join(map(own_name, sorted(copies.stores.damaged()))):
         yield Problem(
             kind="copy-damage",
             text=f"within the last day, {local.settings.name} found damaged or missing data in its backups of {names}",

@@ -8,6 +8,7 @@ is never shown as running while its app VM is not.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 
@@ -145,15 +146,9 @@ class VmViews:
             shown["app_vm"] = describe_app_vm(record, enclosing, self.local.state.view.own_copy_policy(record))
             # The restart of a container brings no other kernel.
             shown["next_kernel"] = None
-        return self._reworded(shown) if record.spec.app else shown
-
-    def _reworded(self, shown: ShownVm) -> ShownVm:
-        """Put the owner's names into the derived texts. `status` stays as the VM's node has written it."""
-        reword = self.local.own_names(shown["owner"]).reword
-        shown["reason"], shown["stays"] = reword(shown["reason"]), reword(shown["stays"])
-        shown["copies"]["cause"] = reword(shown["copies"]["cause"])
-        for warning in (*shown["warnings"], *filter(None, [shown.get("no_standby")])):
-            warning["text"] = reword(warning["text"])
+        # These quote the reports of the VM's node. `status` stays as that node has written it.
+        shown["reason"] = self.local.text_about(record, shown["reason"])
+        shown["stays"] = self.local.text_about(record, shown["stays"])
         return shown
 
     def _use(self, record: VmRecord, enclosing: VmRecord) -> VmUse | None:
@@ -173,8 +168,8 @@ class VmViews:
             shown["warnings"] = [{"text": each.text, "hint": each.hint} for each in problems]
         has_no_problem = shown["phase"] == VmPhase.STOPPED or (shown.get("serving") and not shown["reason"])
         if record.spec.runs_in and has_no_problem and reports_arrival(outcome) and not reports_arrival(shown["reason"]):
-            shown["reason"] = "; ".join(filter(None, (shown["reason"], outcome)))
-        return shown if enclosing is record else self._reworded(shown)
+            shown["reason"] = "; ".join(filter(None, (shown["reason"], self.local.text_about(enclosing, outcome))))
+        return shown
 
     def missing_standby(self, record: VmRecord) -> Problem | None:
         """Return a problem if only its architecture keeps the other nodes from taking a VM over."""
@@ -205,7 +200,10 @@ class VmViews:
     def full_disks(self, record: VmRecord) -> list[Problem]:
         """Return the problems of a VM's disks that are nearly full."""
         node_name = self.local.node_name(record.placement.node_id) if record.placement else ""
-        return full_disks(record, self.uses.of(record), node_name=node_name, others=self.local.state.view.vms())
+        name_of = partial(self.local.own_volume, owner=record.owner)
+        return full_disks(
+            record, self.uses.of(record), node_name=node_name, name_of=name_of, others=self.local.state.view.vms()
+        )
 
     def copies(self, record: VmRecord) -> CopySummary:
         """Return the state of a VM's copies."""
@@ -217,7 +215,7 @@ class VmViews:
             is_confirmed = has_quorum
         else:
             is_confirmed = record.vm_id in self.conditions.of(runner.node_id).copied
-        return summarise_copies(
+        summary = summarise_copies(
             record,
             view.backup_set(record.vm_id),
             runner=record.placement.node_id if record.placement else parked_at(view, record),
@@ -229,6 +227,7 @@ class VmViews:
             name_of=self.local.node_name,
             now_ms=self.local.now_ms(),
         )
+        return msgspec.structs.replace(summary, cause=self.local.text_about(record, summary.cause))
 
     def _has_other_member(self) -> bool:
         state = self.local.state.replica.state

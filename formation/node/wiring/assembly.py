@@ -127,7 +127,7 @@ def assemble(
         problems=problems,
         is_live=liveness.is_live,
     )
-    diagnostics = Diagnostics(problems, notifier.reported_elsewhere, local.household, local.own_names)
+    diagnostics = Diagnostics(problems, notifier.reported_elsewhere, local.household)
     vm_views = VmViews(local=local, why=vmm.why, conditions=vmm.conditions, guests=vmm.guests, uses=vmm.uses, names=names)
     survey = Survey(p2p=p2p, routes=routes, state=state, mesh=network.mesh, is_ingress=settings.ingress.is_on)
     submitter = IntentSubmitter(local, vm_views, vmm.why, vmm.conditions, vmm.reservations, pack)

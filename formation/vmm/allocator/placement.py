@@ -24,6 +24,7 @@ from formation.core.ids import NodeId
 from formation.core.model.copies import is_automatic
 from formation.core.model.restore_choice import is_lost_with
 from formation.core.model.restriction import permits
+from formation.core.own_names import own_name
 from formation.core.spec import Cordon, Desired, NodeRecord, PortMap, Resources, VmRecord, VmSpec
 from formation.core.spec.architectures import architectures_of, running_architecture, why_cannot_run
 from formation.core.spec.containers import without_containers
@@ -200,7 +201,7 @@ class Placer:
     def decide(self, record: VmRecord, *, as_published: bool = False) -> Decision:
         """Return where a VM would be placed now. With `as_published`, ignore what this node has not published of its policy."""
         if record.spec.runs_in:
-            return Decision(node_id=None, why=f"it runs in {record.spec.runs_in}")
+            return Decision(node_id=None, why=f"it runs in {own_name(record.spec.runs_in)}")
         if why := self._data_blocker(record):
             return Decision(node_id=None, why=why)
         nodes, needs = self.live_nodes(), without_stored(self.state.view, record.owner, record.spec, grown_size(record))
@@ -238,16 +239,16 @@ class Placer:
         name = record.spec.name
         others = {n.node_id: n for n in self.live_nodes() if n.node_id != self.node_id and n.node_id not in without}
         if to == self.node_id:
-            raise ConflictError(f"{name} is already on that node", hint="see where VMs run with: formation vm list")
+            raise ConflictError(f"{own_name(name)} is already on that node", hint="see where VMs run with: formation vm list")
         if to and not permits(record.spec.only_on, to):
             raise ConflictError(
-                f"cannot migrate {name} to that node: {restricted_to(self._named_nodes(record.spec).values())}",
+                f"cannot migrate {own_name(name)} to that node: {restricted_to(self._named_nodes(record.spec).values())}",
                 hint=f"its owner can name more nodes: formation vm update {name} --only-on NODE --only-on NODE",
             )
         if not to and (why := self.restriction_blocker(record)):
-            raise ConflictError(f"cannot migrate {name}: {why}", hint=f"formation vm why {name}")
+            raise ConflictError(f"cannot migrate {own_name(name)}: {why}", hint=f"formation vm why {name}")
         if to and to not in others:
-            raise ConflictError(f"cannot migrate {name}: the target node is unreachable", hint="formation node list")
+            raise ConflictError(f"cannot migrate {own_name(name)}: the target node is unreachable", hint="formation node list")
         candidates = self._of_own_architecture(record, [node for node in others.values() if to in ("", node.node_id)])
         # A guest cannot migrate between different hypervisors or accelerators.
         runtime = self.runtimes.get(record.vm_id)
@@ -270,7 +271,7 @@ class Placer:
                 reserved = msgspec.structs.replace(reserved, memory_mib=max(reserved.memory_mib, used_mib))
         decision = place(record.vm_id, reserved, nodes=alike, promises=promises, wants=wants)
         if decision.node_id is None:
-            raise ConflictError(f"cannot migrate {name}: {decision.why}", hint=f"formation vm why {name}")
+            raise ConflictError(f"cannot migrate {own_name(name)}: {decision.why}", hint=f"formation vm why {name}")
         return others[decision.node_id]
 
     def _of_own_architecture(self, record: VmRecord, nodes: list[NodeRecord]) -> list[NodeRecord]:
@@ -282,7 +283,7 @@ class Placer:
             hint = f"a VM moves only between nodes of one architecture; add or start another {own} node"
             if not why_cannot_run(architectures_of(record.spec), node.labels):
                 hint = f"start it there with a new root disk: formation vm recover {name} --to {node.name} --empty"
-            raise ConflictError(f"cannot migrate {name}: {node.name} {why}", hint=hint)
+            raise ConflictError(f"cannot migrate {own_name(name)}: {node.name} {why}", hint=hint)
         return [node for node in nodes if not why_cannot_run((own,), node.labels)]
 
     def _lower_ceilings(self, record: VmRecord, nodes: list[NodeRecord]) -> dict[str, str]:

@@ -11,6 +11,7 @@ import trio
 
 from formation.core.clock import Clock
 from formation.core.errors import FormationError
+from formation.core.own_names import own_name
 from formation.core.spec import VmRecord
 from formation.core.spec.containers import containers_of
 from formation.vmm.containers.app_guest import AppGuest
@@ -110,7 +111,7 @@ class AppVms:
             return "its containers are not known yet"
         for record in self.records(vm_id):
             if (runtime := self.runtimes.get(record.vm_id)) is not None and (activity := _activity(record, runtime)):
-                return f"{record.spec.name} {activity}"
+                return f"{own_name(record.spec.name)} {activity}"
         return ""
 
     async def measure(self) -> dict[str, tuple[BootedVm, HostUsage]]:

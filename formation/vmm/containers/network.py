@@ -16,6 +16,7 @@ import trio
 
 from formation.core.errors import ConflictError, FormationError, HostError, UnavailableError
 from formation.core.model.guest_exec import Frame, Kind, Program
+from formation.core.own_names import own_name
 from formation.core.spec import PortMap, VmPhase, VmRecord
 from formation.core.spec.containers import containers_of
 from formation.core.spec.sealing import is_offline
@@ -308,5 +309,5 @@ async def _run_router(vm: BootedVm, *arguments: str, plan: bytes = b"") -> bytes
 
 def _no_namespace_error(record: VmRecord | None) -> FormationError:
     if record is not None and (name := network_of(record)):
-        return UnavailableError(f"it uses the network of {name}, which is not in its app's VM", hint="formation up")
+        return UnavailableError(f"it uses the network of {own_name(name)}, which is not in its app's VM", hint="formation up")
     return UnavailableError("its app's VM has no address for it", hint="wait until the app's deleted services have stopped")

@@ -35,6 +35,7 @@ from formation.core.event.copies import SEALED_COUNT_MAX
 from formation.core.ids import NodeId
 from formation.core.model.copies import BackupSet, SealedKeys
 from formation.core.model.restriction import permits
+from formation.core.own_names import own_name
 from formation.core.spec import VmRecord
 from formation.p2p.limits.rate import Rate
 from formation.state.change_feed import Level
@@ -369,7 +370,9 @@ class Keys:
     async def _disclose(self, backup_set: BackupSet, node_id: NodeId, *, is_for_clone: bool = False) -> bytes:
         """Seal the keyrings to a node, after recording that it knows them; empty if there are none."""
         if not permits(backup_set.only_on, node_id):
-            raise DeniedError(f"{backup_set.name} is restricted to other nodes", hint=f"formation vm show {backup_set.name}")
+            raise DeniedError(
+                f"{own_name(backup_set.name)} is restricted to other nodes", hint=f"formation vm show {backup_set.name}"
+            )
         async with self._lock:
             held = await self._files.get(backup_set.set_id)
             recipient = _FOR_CLONE + node_id if is_for_clone else node_id
@@ -385,11 +388,11 @@ class Keys:
         if (backup_set := self._context.state.view.backup_set(set_id)) is None:
             raise NotFoundError("the node does not know these backups", hint="try again in a moment")
         if not permits(backup_set.only_on, self._node_id):
-            raise DeniedError(f"{backup_set.name} is restricted to other nodes", hint="choose one of those nodes")
+            raise DeniedError(f"{own_name(backup_set.name)} is restricted to other nodes", hint="choose one of those nodes")
         is_runner = self._holds_lease(set_id, sender)
         keyrings = [one for one in open_bundle(bundle, self._context.key) if is_runner or self._is_known(set_id, one)]
         if not keyrings:
-            raise DeniedError(f"these are not the keys of {backup_set.name}", hint="try again in a moment")
+            raise DeniedError(f"these are not the keys of {own_name(backup_set.name)}", hint="try again in a moment")
         async with self._lock:
             if not self.is_standby(backup_set, self._node_id):
                 self._keep_until_s[set_id] = trio.current_time() + KEEP_UNUSED_S

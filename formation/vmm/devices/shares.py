@@ -111,7 +111,8 @@ def pick_shares(offered: Mapping[str, Share], wanted: Iterable[ShareSpec]) -> tu
         share = offered.get(spec.name)
         if share is None or (share.is_read_only and not spec.is_read_only):
             raise HostError(
-                f"the VM's node no longer offers the shared directory {spec.name}", hint="add it to node.shares on that node"
+                f"the VM's node no longer offers the shared directory {spec.name}",
+                hint="add it to node.shares on that node",
             )
         picked.append(replace(share, is_read_only=spec.is_read_only))
     return tuple(picked)

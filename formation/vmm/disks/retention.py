@@ -31,6 +31,7 @@ from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
 from formation.core.model.restriction import is_within
 from formation.core.model.volume import Release, VolumeRecord
+from formation.core.own_names import own_name
 from formation.core.spec import ROOT_DISK, Placement, VmRecord
 from formation.core.spec.kept_data import has_disposable_root, is_disposable
 from formation.vmm.dependencies import State, node_name
@@ -278,7 +279,8 @@ class Retention:
                 )
             if not is_within(record.spec.only_on, self.restriction_of(origin)):
                 raise ConflictError(
-                    f"the disks {recovery.disk_id} are of a restricted VM, and {record.spec.name} may run on other nodes",
+                    f"the disks {recovery.disk_id} are of a restricted VM, "
+                    f"and {own_name(record.spec.name)} may run on other nodes",
                     hint=f"restrict it to the same nodes first: formation vm update {record.spec.name} --only-on NODE",
                 )
             return recovery.disk_id

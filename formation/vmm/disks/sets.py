@@ -23,6 +23,7 @@ from formation.core.files.os_errors import host_errors
 from formation.core.linux.packages import install_hint
 from formation.core.model.sharing import UnusedDisk
 from formation.core.model.volume import VolumeRecord
+from formation.core.own_names import own_name
 from formation.core.spec import VmRecord
 from formation.core.spec.containers import enclosing_vm_id
 from formation.core.units import MIB
@@ -142,7 +143,9 @@ class DiskSets:
         """Locate the disks that a VM uses. Raises `NotFoundError` if they are not on this node."""
         folder = self.data_dir / (vm_id := enclosing_vm_id(record))
         if not members_of(folder):
-            raise NotFoundError(f"{record.spec.name} has no disks on this node", hint=f"formation vm show {record.spec.name}")
+            raise NotFoundError(
+                f"{own_name(record.spec.name)} has no disks on this node", hint=f"formation vm show {record.spec.name}"
+            )
         container = record if record.spec.runs_in else None
         return LocatedDiskSet(id=record.vm_id, origin=self.retention.origin_of(vm_id, ""), folder=folder, container=container)
 
@@ -160,7 +163,7 @@ class DiskSets:
                 if is_known
                 else "wait until the cluster has a quorum; the node then shuts the VM down"
             )
-            raise ConflictError(f"{name} is running and may be writing to these disks", hint=hint)
+            raise ConflictError(f"{own_name(name)} is running and may be writing to these disks", hint=hint)
 
     async def await_complete(self, located: LocatedDiskSet) -> None:
         """Wait until none of the disks is still being restored. Raises `HostError` if that is stuck, or takes too long."""

@@ -18,6 +18,7 @@ import trio
 from formation.core.errors import ConflictError, FormationError, UnavailableError
 from formation.core.event import VmSlept
 from formation.core.model.workload.sleep import SLOW_HINT, is_sleeping
+from formation.core.own_names import own_name
 from formation.core.spec import VmPhase, VmRecord, why_cannot_sleep
 from formation.net.held_traffic import relay
 from formation.p2p.router.handlers import CallerGoneError, run_while
@@ -130,13 +131,15 @@ class Sleeper:
         """Put a local VM to sleep now. Raises `FormationError`."""
         runtime, name = self._observer.runtime(record.vm_id), record.spec.name
         if why := why_cannot_sleep(record.spec):
-            raise ConflictError(f"{name} cannot sleep: {why}", hint="formation vm stop")
+            raise ConflictError(f"{own_name(name)} cannot sleep: {why}", hint="formation vm stop")
         if isinstance(runtime.guest, Asleep) and not runtime.guest.must_wake:
             return
         if record.spec.trial is None and not record.spec.is_in_maintenance and self._is_settled(record.vm_id):
             runtime.post(Signal.IDLE)
         if not _is_falling_asleep(runtime.guest):
-            raise ConflictError(f"{name} can sleep only while it is running and ready", hint=f"formation vm wait {name}")
+            raise ConflictError(
+                f"{own_name(name)} can sleep only while it is running and ready", hint=f"formation vm wait {name}"
+            )
         runtime.sleep.is_requested = True
         try:
             await self._await_request(record, "sleep", lambda: not (_is_falling_asleep(runtime.guest) or _is_saving(runtime)))
@@ -145,7 +148,7 @@ class Sleeper:
             if isinstance(runtime.guest, Running):
                 runtime.post(Signal.ABANDONED)
         if not runtime.is_asleep:
-            raise ConflictError(f"{name} did not sleep: its state changed", hint=f"formation vm show {name}")
+            raise ConflictError(f"{own_name(name)} did not sleep: its state changed", hint=f"formation vm show {name}")
 
     async def request_wake(self, record: VmRecord) -> None:
         """Wake a local VM, and wait until its guest is ready. Raises `FormationError`."""
@@ -365,9 +368,9 @@ class Sleeper:
             while not (sleep.error or is_done()):  # noqa: ASYNC110 - several tasks contribute to this state
                 await trio.sleep(POLL_S)
             if sleep.error is not None:
-                raise ConflictError(f"{name} cannot {verb}: {sleep.error.message}", hint=sleep.error.hint)
+                raise ConflictError(f"{own_name(name)} cannot {verb}: {sleep.error.message}", hint=sleep.error.hint)
             return
-        raise UnavailableError(f"{name} did not {verb} within {REQUEST_S_MAX:.0f} s", hint=SLOW_HINT)
+        raise UnavailableError(f"{own_name(name)} did not {verb} within {REQUEST_S_MAX:.0f} s", hint=SLOW_HINT)
 
     def _is_settled(self, vm_id: str) -> bool:
         """Whether a VM should run, is ready, and needs no step other than a report."""

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 from formation.core.model.workload.member import Condition, Dependency
 from formation.core.model.workload.runs import has_completed
+from formation.core.own_names import own_name
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec
 from formation.net.dns.index import Presence, targets_of
 from formation.vmm.eviction import shall_run
@@ -82,7 +83,7 @@ def find_unmet(
         else:
             wait_s_max = BRIEF_WAIT_S_MAX
         obstacle = _obstacle(found, presence_of)
-        text = f"{dependency.name} to {_GOALS[dependency.condition]}" + (f" ({obstacle})" if obstacle else "")
+        text = f"{own_name(dependency.name)} to {_GOALS[dependency.condition]}" + (f" ({obstacle})" if obstacle else "")
         unmet.append(Unmet(text=text, wait_s_max=wait_s_max))
     return unmet
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from enum import StrEnum
 
 from formation.core.errors import ConflictError
+from formation.core.own_names import own_name
 from formation.core.spec import VmPhase
 
 
@@ -51,7 +52,7 @@ _HINT: dict[Verb, str] = {
 def check_verb(verb: Verb, phase: VmPhase, *, name: str) -> None:
     """Raise `ConflictError` if the operation is invalid in this phase."""
     if phase not in LEGAL[verb]:
-        raise ConflictError(f"cannot {verb} {name}: it is {_sentence(phase)}", hint=_HINT[verb])
+        raise ConflictError(f"cannot {verb} {own_name(name)}: it is {_sentence(phase)}", hint=_HINT[verb])
 
 
 def _sentence(phase: VmPhase) -> str:

@@ -20,6 +20,7 @@ import trio
 from formation.core.errors import ConflictError
 from formation.core.ids import NodeId
 from formation.core.model.sharing import SharingPolicy
+from formation.core.own_names import own_name
 from formation.core.spec import Cordon, Desired
 from formation.supervision import Task, TaskStatus, start_tasks, supervise
 from formation.vmm.allocator.autoscaler import Scaler
@@ -190,7 +191,7 @@ class VmmService:
             need_feature(self.context.hypervisor.capabilities, Feature.MIGRATE)
             why_not, hint = migration_blocker(record.spec)
         if why_not:
-            raise ConflictError(f"cannot migrate {record.spec.name}: {why_not}", hint=hint)
+            raise ConflictError(f"cannot migrate {own_name(record.spec.name)}: {why_not}", hint=hint)
         self.context.placer.pick(record, to)
         await self.steps.sleeper.request_wake(record)
         self.context.migration.reset_failures()

@@ -10,6 +10,7 @@ import trio
 
 from formation.core.errors import FormationError
 from formation.core.event import VmRecovered
+from tests.sim.generated_names import leaks
 from tests.sim.nodes.client import Terminal
 from tests.sim.nodes.plan import APP
 from tests.unit.apps.interruption import Interrupted
@@ -44,6 +45,7 @@ class User:
         return True
 
     def _show(self, progress):
+        assert not leaks(str(progress)), progress
         if progress.kind != "waiting":
             self._world.trace(f"up: {progress}")
 

@@ -22,6 +22,7 @@ from formation.core.model.images.tag import short_name
 from formation.core.model.workload.copied import TREE_DIRECTORY, hidden_path
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, GuestOptions
 from formation.core.model.workload.host.attached import NasMount
+from formation.core.own_names import own_volume
 from formation.core.spec import VmSpec
 
 
@@ -154,7 +155,8 @@ def _question(name: str, old: ServiceRelease, path: str, files: _Files, observed
         is_folder = any(each.kind is MountKind.HOST for each in old.bind_mounts or ())
         return f"{subject}, which stays in its {'host folder' if is_folder else f'share {files.store}'}"
     origin = path_volumes(observed).get(files.store)
-    stays = f"which stays in the volume {files.store}" + (f" of {origin}" if origin else "")
+    volume = f"of {origin}" if origin else own_volume(files.store, observed.origins)
+    stays = f"which stays in the volume {volume}"
     if is_hidden:
         return f"{subject}, {stays}, below the new mount"
     mount = f"list {path} under volumes, and add `x-formation: {{mounts: {{{path}: {{volume: {files.store}}}}}}}`"

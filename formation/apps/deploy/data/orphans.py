@@ -10,8 +10,10 @@ from collections.abc import Iterator
 from formation.apps.engine.session import AppSession
 from formation.apps.planning.contents import named_volumes_of
 from formation.apps.planning.observed import Observed
+from formation.apps.planning.origins import planned_origins
 from formation.apps.planning.steps import Target
 from formation.client.volumes import Volumes
+from formation.core.own_names import own_volume
 
 
 def orphan_questions(session: AppSession, target: Target, observed: Observed, *, shown: Target | None = None) -> Iterator[str]:
@@ -36,7 +38,8 @@ def orphan_questions(session: AppSession, target: Target, observed: Observed, *,
         if found and found[0]["written_ms"] > (volume["written_ms"] if volume else 0):
             first = f"formation vm delete {volume['vm']} && " if volume and volume["vm_id"] else ""
             yield (
-                f"volume {name} would start without data on {found[0]['node']} that the cluster has forgotten "
+                f"volume {own_volume(name, planned_origins(target, observed))} would start without data "
+                f"on {found[0]['node']} that the cluster has forgotten "
                 f"(see formation disk list; to use it, first run: {first}"
                 f"formation volume recover {name} --disk {found[0]['id']})"
             )

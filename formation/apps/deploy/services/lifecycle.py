@@ -18,6 +18,7 @@ from formation.core.errors import ConflictError, FormationError, NotFoundError, 
 from formation.core.linux.signals import SIGNAL_NUMBERS
 from formation.core.model.guest_exec import BUSYBOX, GUEST_HOME, Program
 from formation.core.model.process import stop_timeout_s
+from formation.core.own_names import own_name
 from formation.core.spec import Desired, VmPhase
 
 # The guest reads this file when it is asked to stop.
@@ -37,7 +38,7 @@ def stop_services(session: AppSession, services: Collection[str], report: Report
     now = session.observe()
     for name in names:
         if late := [vm for vm in now.members(name) if vm.node_id and not vm.has_ended]:
-            message = f"{late[0].spec.name} has not stopped yet: {late[0].reason or late[0].phase}"
+            message = f"{own_name(late[0].spec.name)} has not stopped yet: {late[0].reason or late[0].phase}"
             raise QuorumError(message, hint=f"{late[0].node} stops it as soon as it can; see formation app show {session.name}")
         report("done", name, "stopped", since_s=started_s)
     return names
@@ -74,7 +75,7 @@ def signal_services(session: AppSession, services: Collection[str], signal: str,
     if not (vms := _running(session, services, wakes=True)):
         raise ConflictError(f"cannot send SIG{signal}: no such service is running", hint=f"formation app show {session.name}")
     for vm in vms:
-        with report.task(service_of(vm.spec), f"sent SIG{signal} to {vm.spec.name}"):
+        with report.task(service_of(vm.spec), f"sent SIG{signal} to {own_name(vm.spec.name)}"):
             _run_script(session, vm, _SIGNAL, str(SIGNAL_NUMBERS[signal]))
 
 
@@ -133,4 +134,4 @@ def _run_script(session: AppSession, vm: ObservedVm, script: str, argument: str)
     done = run_program(session.api, vm_id, program, permit=session.permit("vm.exec", vm_id))
     if done.status:
         cause = done.errors.decode(errors="replace").strip()[:200] or "its service is not running"
-        raise FormationError(f"{vm.spec.name}: {cause}", hint=f"formation app logs {session.name}")
+        raise FormationError(f"{own_name(vm.spec.name)}: {cause}", hint=f"formation app logs {session.name}")

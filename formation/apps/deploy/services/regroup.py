@@ -32,6 +32,7 @@ from formation.compose.mapping import file_server
 from formation.compose.mapping.grouping.app_vm import app_vm_service, with_modules
 from formation.core.app import Outcome, ServiceRelease, is_auxiliary, volume_paths
 from formation.core.errors import ConflictError, NotFoundError
+from formation.core.own_names import own_name
 from formation.core.spec import Desired
 from formation.core.spec.architectures import architecture_of
 from formation.core.spec.layout import options_of
@@ -94,7 +95,7 @@ class Regroup:
         risks = sharing_questions(session, AppDefinition(name=session.name, services=()), target, observed, {})
         return AppPlan(
             name=session.name,
-            questions=(*loss_questions(plan), *self._volume_questions(), *risks),
+            questions=(*loss_questions(plan, observed), *self._volume_questions(), *risks),
             command=f"formation app regroup {session.name}{' --separate' if self._separates else ''}",
             release=PlannedRelease(observed=observed, target=target, plan=plan, placement=placement, origin=origin),
         )
@@ -153,7 +154,7 @@ class Regroup:
             attached = volume_paths(vm.spec).keys() & self._observed.volumes.keys()
             for name in sorted(attached - self._released_volumes(service)):
                 yield (
-                    f"{vm.spec.name} would start without volume {name}, which was attached by hand "
+                    f"{own_name(vm.spec.name)} would start without volume {name}, which was attached by hand "
                     "(to keep it, mount it in the Compose file as an external volume, and run formation up first)"
                 )
 

@@ -9,6 +9,7 @@ from formation.backup.target.entries import KEY_PREFIX, split_target_key
 from formation.core.errors import DeniedError, FormationError, NotFoundError
 from formation.core.intent import SignedIntent
 from formation.core.model.copies import BackupSet, Point
+from formation.core.own_names import own_name
 from formation.node.http.route import RouteRequest
 from formation.node.proxy.permit import (
     parse_permit,
@@ -68,8 +69,12 @@ def readable_point(local: LocalNode, request: RouteRequest) -> tuple[BackupSet, 
     backups, number = find_set(local, request.path["id"]), request.path["number"]
     permit = check_permit(local, request.permit, verb=READ_VERB, object_id=request.path["id"], caller=request.account_id)
     if permit.account_id != backups.owner:
-        raise DeniedError(f"the backups of {backups.name} belong to another account", hint="use the account that owns them")
+        raise DeniedError(
+            f"the backups of {own_name(backups.name)} belong to another account", hint="use the account that owns them"
+        )
     point = next((point for point in backups.points if str(point.number) == number), None)
     if point is None:
-        raise NotFoundError(f"{backups.name} has no point {number[:20]!r}", hint=f"formation backup list {backups.set_id}")
+        raise NotFoundError(
+            f"{own_name(backups.name)} has no point {number[:20]!r}", hint=f"formation backup list {backups.set_id}"
+        )
     return backups, point

@@ -8,6 +8,7 @@ from formation.api.cluster import LEAVE_CLUSTER, LeavingNode
 from formation.core.errors import ConflictError, UsageError
 from formation.core.event.voters import NodeLeft
 from formation.core.ids import NodeId, public_key_of_node
+from formation.core.own_names import own_name
 from formation.core.spec import Cordon
 from formation.core.spec.containers import without_containers
 from formation.core.units import format_names
@@ -101,13 +102,15 @@ class LeaveApi:
                 hint="no other node accepts VMs: start or uncordon one, or save (formation disk export) and delete them"
             )
         stored = (one for one in view.volumes() if one.node_id == local.node_id and not (one.taken_ms or one.is_removed))
-        if volume_names := [one.name for one in stored]:
+        if volume_names := [local.own_volume(one.name, one.owner) for one in stored]:
             raise ConflictError(
                 f"this node has the data of named volumes: {format_names(volume_names, count_max=_NAMED_COUNT_MAX)}",
                 hint="their owner can attach each to a VM here, which takes it along, or use formation volume recover",
             )
         if sets := await self._disk_sets.list():
-            names = format_names((f"{one.id} ({one.name})" if one.name else one.id for one in sets), count_max=_NAMED_COUNT_MAX)
+            names = format_names(
+                (f"{one.id} ({own_name(one.name)})" if one.name else one.id for one in sets), count_max=_NAMED_COUNT_MAX
+            )
             raise ConflictError(
                 f"this node keeps retained disks, which the cluster could no longer reach: {names}",
                 hint="save each with formation disk export, then formation disk remove; --force keeps them on this machine",
@@ -121,7 +124,7 @@ class LeaveApi:
             if (vm.placement is not None and vm.placement.node_id == local.node_id) or self._why.stay_reason(vm.vm_id)
         ]
         if names:
-            listed = format_names(names, count_max=_NAMED_COUNT_MAX)
+            listed = format_names(map(own_name, names), count_max=_NAMED_COUNT_MAX)
             raise ConflictError(f"these VMs would be stranded on this node: {listed}", hint=hint)
 
     async def _leave(self) -> None:

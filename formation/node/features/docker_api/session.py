@@ -9,6 +9,7 @@ import trio
 
 from formation.core.errors import DeniedError, FormationError
 from formation.core.model.workload.host.access import DOCKER_API
+from formation.core.own_names import own_name
 from formation.core.spec import VmRecord
 from formation.node.features.docker_api.api import DockerApi
 from formation.node.features.docker_api.connection import Connection
@@ -62,7 +63,8 @@ class ReaderSession:
             yield Problem(
                 kind="docker_api",
                 subject=f"{self._reader.vm_id}/{record.vm_id}",
-                text=f"the Docker API of {self._reader.spec.name} does not show {record.spec.name}: {cause.message}",
+                text=f"the Docker API of {own_name(self._reader.spec.name)} does not show "
+                f"{own_name(record.spec.name)}: {cause.message}",
                 hint=cause.hint,
                 account=record.owner,
                 app=record.spec.app_name,

@@ -22,6 +22,7 @@ from formation.core.ids import NodeId
 from formation.core.model.secret import Secrets
 from formation.core.model.workload.host.access import DOCKER_API
 from formation.core.model.workload.private import LABELS_SIZE_MAX_BYTES, PrivateConfig
+from formation.core.own_names import own_name
 from formation.core.spec import VmRecord
 from formation.core.spec.architectures import running_image
 from formation.net.access import AllowedAccess
@@ -144,7 +145,7 @@ class Sharing:
         check_may_read(reader, record, own_nodes=own_nodes)
         if own_nodes and not self.access.allows(reader, DOCKER_API):
             hint = f"run this on {self.local.settings.name}: {self.access.command(reader, DOCKER_API)}"
-            raise DeniedError(f"its node does not allow {reader.spec.name} to read the Docker API", hint=hint)
+            raise DeniedError(f"its node does not allow {own_name(reader.spec.name)} to read the Docker API", hint=hint)
         return record
 
     async def _read_labels(self, caller: NodeId, request: LabelsRequest) -> Labels:

@@ -10,6 +10,7 @@ from formation.core.app import is_auxiliary
 from formation.core.errors import DeniedError
 from formation.core.ids import NodeId
 from formation.core.model.workload.docker_names import ProjectNames
+from formation.core.own_names import own_name
 from formation.core.spec import VmRecord
 from formation.core.spec.layout import options_of
 
@@ -74,6 +75,6 @@ def check_may_read(reader: VmRecord, record: VmRecord, *, own_nodes: Collection[
     if trusted and node_of(reader) not in (*trusted, *reader.spec.only_on, node_of(record)):
         nodes = "the nodes in its only_on" if record.spec.only_on else "your own nodes"
         raise DeniedError(
-            f"its labels and log stay on {nodes}, and {reader.spec.name} runs on another",
+            f"its labels and log stay on {nodes}, and {own_name(reader.spec.name)} runs on another",
             hint=f"name that node in the x-formation.only_on of {reader.spec.name}, and run formation up",
         )

@@ -39,6 +39,7 @@ from formation.core.ids import NodeId
 from formation.core.model.guest_exec import Program
 from formation.core.model.workload.runs import Count, RunLogChunk
 from formation.core.model.workload.sleep import SLEEPING
+from formation.core.own_names import own_name, vm_title
 from formation.core.spec import VmRecord
 from formation.node.checks.containers import may_operate_app_vm
 from formation.node.checks.restriction import check_relay
@@ -189,7 +190,9 @@ class Attach:
         """Read a part of the output of a job's run. Raises `NotFoundError` for an unknown run, and otherwise as `open`."""
         run = next((run for run in vm.status.job.runs if run.number == request.number), None)
         if run is None:
-            raise NotFoundError(f"{vm.spec.name} has no recent run {request.number}", hint=f"formation job runs {vm.spec.name}")
+            raise NotFoundError(
+                f"{own_name(vm.spec.name)} has no recent run {request.number}", hint=f"formation job runs {vm.spec.name}"
+            )
         if not run.node_id:
             return RunLogChunk(offset=request.offset, data=b"")
         if run.node_id == self._local.node_id:
@@ -219,7 +222,7 @@ class Attach:
     def check_role(self, vm: VmRecord, kind: AttachKind, account_id: str) -> None:
         """Raise `DeniedError` unless the account's role on the VM allows this kind of access."""
         if not has_role(self._local, vm.vm_id, account_id, _NEEDS[kind][1]):
-            raise DeniedError(f"this account's role on VM {vm.spec.name} does not allow {kind} access", hint=OWNER_HINT)
+            raise DeniedError(f"this account's role on {vm_title(vm.spec.name)} does not allow {kind} access", hint=OWNER_HINT)
 
     @asynccontextmanager
     async def _program_here(
@@ -236,7 +239,7 @@ class Attach:
         await self._guests.wait_adopted(vm.vm_id)
         if self._guests.is_asleep(vm.vm_id):
             # `vm top` recognises the end of this message.
-            raise ConflictError(f"{vm.spec.name} is {SLEEPING}", hint=f"formation vm wake {vm.spec.name}")
+            raise ConflictError(f"{own_name(vm.spec.name)} is {SLEEPING}", hint=f"formation vm wake {vm.spec.name}")
         yield partial(serve_session, self._guests.guest_agent(vm.vm_id), fixed=USAGE_COMMAND)
 
     @asynccontextmanager
@@ -261,11 +264,13 @@ class Attach:
         check_relay(self._local, vm.spec.only_on, self._local.node_id, name=vm.spec.name)
         if not permit:
             raise DeniedError(
-                f"{vm.spec.name} runs on another node, so the request needs its owner's signature",
+                f"{own_name(vm.spec.name)} runs on another node, so the request needs its owner's signature",
                 hint="set FORMATION_ACCOUNT_KEY to the key of the account that created the VM",
             )
         if parse_permit(permit).intent.object_id != vm.vm_id:
-            raise DeniedError(f"the permit is not valid for VM {vm.spec.name}", hint="sign a separate permit for each VM")
+            raise DeniedError(
+                f"the permit is not valid for {vm_title(vm.spec.name)}", hint="sign a separate permit for each VM"
+            )
 
     async def type(self, vm: VmRecord, data: bytes) -> None:
         """Send input to a VM's console. For a remote VM, a console must already be open through this node.
@@ -280,7 +285,7 @@ class Attach:
         streams = self._consoles.get(vm.vm_id)
         if not streams:
             raise ConflictError(
-                f"no console of {vm.spec.name} is open through this node", hint=f"formation vm console {vm.spec.name}"
+                f"no console of {own_name(vm.spec.name)} is open through this node", hint=f"formation vm console {vm.spec.name}"
             )
         # All streams lead to the same console; the newest is the most likely to be alive.
         await streams[-1].send_all(data)

@@ -27,6 +27,7 @@ from formation.core.model.secret import (
     changed_secrets,
     encode_secrets,
 )
+from formation.core.own_names import own_name
 from formation.node.http.route import CLIENT_VERSION_HINT, ApiRoute, RouteRequest, RouteResponse, json_route
 from formation.node.proxy.permit import verify_permit
 from formation.node.queries.local import LocalNode
@@ -134,7 +135,9 @@ class SealedSecretsApi:
             raise DeniedError("the permit is not for this change of secrets", hint="sign a permit for each change")
         record = self._local.state.view.vm(change.vm_id)
         if record is not None and record.owner != permit.account_id:
-            raise DeniedError(f"only the owner of {record.spec.name} can change its secrets", hint="use the owner's account")
+            raise DeniedError(
+                f"only the owner of {own_name(record.spec.name)} can change its secrets", hint="use the owner's account"
+            )
         old = None
         if (
             record is not None

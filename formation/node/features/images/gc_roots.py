@@ -10,6 +10,7 @@ from formation.core.app import AppRecord, Outcome
 from formation.core.ids import Digest, NodeId
 from formation.core.model.copies import BackupSet
 from formation.core.model.images.builds import BUILDS_KEY_PREFIX, read_builds
+from formation.core.own_names import own_name, vm_title
 from formation.core.spec import ImageRecord, VmRecord
 from formation.core.spec.architectures import architecture_of, images_of, running_architecture, running_image
 from formation.core.spec.image_variants import variants_of_name
@@ -81,7 +82,7 @@ def _backup_needs(sets: Sequence[BackupSet], records: Mapping[str, ImageRecord],
                 if is_holder or not is_with_a_holder:
                     digests.add(digest)
         for digest in sorted(digests):
-            needs.setdefault(digest, []).append(ImageNeed(Protection.KEPT, f"the backups of {backups.name}"))
+            needs.setdefault(digest, []).append(ImageNeed(Protection.KEPT, f"the backups of {own_name(backups.name)}"))
     return needs
 
 
@@ -92,9 +93,9 @@ def _needs_of(
         # The record is written just after the image. An image that never gets one must be removed manually.
         return (ImageNeed(Protection.KEPT, "pending registration in the cluster"),)
     needs = [
-        ImageNeed(Protection.USED, f"VM {vm.spec.name}")
+        ImageNeed(Protection.USED, vm_title(vm.spec.name))
         if running_image(vm.spec) == image.digest or vm.spec.trial is not None
-        else ImageNeed(Protection.KEPT, f"a rollback of VM {vm.spec.name}")
+        else ImageNeed(Protection.KEPT, f"a rollback of {vm_title(vm.spec.name)}")
         for vm in vms
         if vm.placement is not None and vm.placement.node_id == node_id
         if image.digest
@@ -102,7 +103,7 @@ def _needs_of(
     ]
     copy_count = len({*image.holders, node_id})
     if vms and copy_count <= COPY_COUNT_MIN:
-        needs.append(ImageNeed(Protection.KEPT, f"VM {vms[0].spec.name} on another node (failover copy)"))
+        needs.append(ImageNeed(Protection.KEPT, f"{vm_title(vms[0].spec.name)} on another node (failover copy)"))
     if copy_count == 1:
         needs += [ImageNeed(Protection.KEPT, f"{name} (only copy)") for name in names]
     else:

@@ -8,6 +8,7 @@ import trio
 
 from formation.core.clock import NS_PER_S
 from formation.core.model.images.kernel import KernelBuild
+from formation.core.own_names import own_name
 from formation.core.spec.containers import without_containers
 from formation.core.units import format_names
 from formation.node.features.images.kernels import (
@@ -90,7 +91,7 @@ def _guests(local: LocalNode, uses: Uses, kernel_store: KernelStore) -> dict[str
 
 
 def _older_finding(vms: Sequence[tuple[str, KernelBuild]], *, is_any_node_behind: bool) -> Finding:
-    names = format_names((f"{name} ({kernel.version})" for name, kernel in vms), count_max=_NAMED_COUNT_MAX)
+    names = format_names((f"{own_name(name)} ({kernel.version})" for name, kernel in vms), count_max=_NAMED_COUNT_MAX)
     restart = f"formation vm restart {' '.join(name for name, _ in vms[:_NAMED_COUNT_MAX])}"
     fix = f"{UPDATE_COMMAND}, then {restart}" if is_any_node_behind else restart
     return Finding(Mark.WARN, f"these VMs still run an older kernel: {names}", fix=fix)

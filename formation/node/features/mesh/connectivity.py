@@ -9,6 +9,7 @@ from formation.core.errors import NotFoundError, UsageError
 from formation.core.ids import NodeId
 from formation.core.linux.packages import install_hint
 from formation.core.model.vm_networks import Port, parse_port
+from formation.core.own_names import own_name
 from formation.core.spec import NodeRecord, VmPhase, VmRecord
 from formation.core.spec.sealing import seal_of
 from formation.net.config.acl import NOTHING, Access
@@ -60,14 +61,14 @@ class ConnectivityApi:
                     access, wanted, source=one.spec.name, target=other.spec.name, is_port_given=port is not None
                 )
             else:
-                text = f"{(one if one.spec.is_sealed else other).spec.name} is part of a sealed clone"
+                text = f"{own_name((one if one.spec.is_sealed else other).spec.name)} is part of a sealed clone"
                 findings.append(("policy", Finding(Mark.FAIL, text, fix="clone the app again with --unsealed")))
             address = (self._ipv4(one) and self._ipv4(other)) or self._mesh.vm_address(other.vm_id)
             if self._is_private_path(one, other):
                 # Only the guest and its node know the container's private address.
                 address = ANY_IPV4
             elif access != NOTHING and (name := self._name_for(other, source=one)):
-                findings.append(("name", ok(f"{one.spec.name} finds it as {name}, at {address}")))
+                findings.append(("name", ok(f"{own_name(one.spec.name)} finds it as {name}, at {address}")))
             if other.status.phase is VmPhase.RUNNING:
                 open_ports = [str(each) for each in wanted if access.allows(each)]
         elif isinstance(one, VmRecord) or isinstance(other, VmRecord):
@@ -129,7 +130,7 @@ class ConnectivityApi:
             text = f"{end.status.phase.value} on {node.name}"
             yield name, Finding(Mark.FAIL, text, fix=f"formation vm start {name}")
         elif end.spec.runs_in and not node.has_vm_mesh:
-            yield name, ok(f"running in {end.spec.runs_in} on {node.name}")
+            yield name, ok(f"running in {own_name(end.spec.runs_in)} on {node.name}")
         else:
             ipv4, ipv6 = self._ipv4(end), self._mesh.vm_address(end.vm_id)
             yield name, ok(f"running on {node.name}, " + (f"addresses {ipv4} and {ipv6}" if ipv4 else f"address {ipv6}"))

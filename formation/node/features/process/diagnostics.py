@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, replace
-from functools import cache
+from dataclasses import dataclass
 
 import trio
 
 from formation.api.host import RUN_DOCTOR, ShownFinding
 from formation.api.node import GET_STATUS, Status, Trouble
-from formation.compose.own_names import OwnNames
 from formation.node.feature import Feature, Findings
 from formation.node.http.route import ApiRoute, RawResponse, RouteRequest, RouteResponse, json_route
 from formation.node.observability.doctor import Finding, Mark, finding_json
@@ -20,25 +18,20 @@ from formation.node.owner.problem import Problem, Problems, Source
 from formation.node.queries.status import StatusReport
 from formation.supervision import contained
 
-_NamesOf = Callable[[str], OwnNames]
-"""Takes an account, or an empty string for all accounts."""
-
 
 class Diagnostics:
-    """A feature that fails to report does not hide the reports of the others. All texts get the owners' names here."""
+    """A feature that fails to report does not hide the reports of the others."""
 
-    def __init__(
-        self, problems: Problems, reported_elsewhere: Callable[[], list[Problem]], household: Household, own_names: _NamesOf
-    ) -> None:
+    def __init__(self, problems: Problems, reported_elsewhere: Callable[[], list[Problem]], household: Household) -> None:
         self.problems = problems
-        self._reported_elsewhere, self._household, self._own_names = reported_elsewhere, household, own_names
+        self._reported_elsewhere, self._household = reported_elsewhere, household
         self.features: list[Feature] = []
 
     def add(self, feature: Feature) -> None:
         """Include a feature in all reports."""
         self.features.append(feature)
         for source in feature.problems:
-            self.problems.add_source(_ContainedSource(f"{feature.name} (problems)", source, self._own_names))
+            self.problems.add_source(_ContainedSource(f"{feature.name} (problems)", source))
 
     def warnings(self, viewer: str = "") -> list[Trouble]:
         """Return the present problems that concern an account or else the operator, followed by the advice."""
@@ -46,11 +39,10 @@ class Diagnostics:
         # Another node reports a problem of its own once to each of its owners.
         shown = {(one.kind, one.text, one.hint): one for one in problems if self._household.shows(one, viewer)}
         warnings = list(map(_trouble, shown.values()))
-        names = self._own_names("")
         for feature in self.features:
             for advise in feature.advice:
                 with contained(f"{feature.name} (advice)"):
-                    warnings += [{**each, "text": names.reword(each["text"])} for each in advise()]
+                    warnings += advise()
         return warnings
 
     async def probe(self) -> dict[str, Finding]:
@@ -71,7 +63,7 @@ class Diagnostics:
         findings: dict[str, Finding] = {}
         for result in results:
             findings.update(result)
-        return self._reworded(findings)
+        return findings
 
     def check(self) -> dict[str, Finding]:
         """Run all checks."""
@@ -82,11 +74,7 @@ class Diagnostics:
                 with contained(f"{feature.name} (checks)"):
                     result = check()
                 findings.update(result)
-        return self._reworded(findings)
-
-    def _reworded(self, findings: dict[str, Finding]) -> dict[str, Finding]:
-        names = self._own_names("")
-        return {name: replace(finding, text=names.reword(finding.text)) for name, finding in findings.items()}
+        return findings
 
     def metrics_text(self) -> str:
         """Collect all metrics, and render them in the Prometheus text format."""
@@ -143,13 +131,11 @@ class _ContainedSource:
 
     name: str
     source: Source
-    own_names: _NamesOf
     last: Sequence[Problem] = ()
 
     def __call__(self) -> Sequence[Problem]:
         with contained(self.name):
-            names_of = cache(self.own_names)
-            self.last = [replace(each, text=names_of(each.account).reword(each.text)) for each in self.source()]
+            self.last = list(self.source())
         return self.last
 
 

@@ -14,6 +14,7 @@ import trio
 from formation.api.host import EvictionResult
 from formation.core.errors import ConflictError, FormationError
 from formation.core.model.sharing import SharingPolicy, with_evicted
+from formation.core.own_names import own_name
 from formation.core.spec import VmPhase, VmRecord
 from formation.node.queries.local import LocalNode
 from formation.vmm.allocator.reservations import parked_at
@@ -54,7 +55,7 @@ async def evict(local: LocalNode, vmm: VmmService, vm: VmRecord, *, stop: bool) 
         if vm_id in policy.evicted:
             return result("moved", holder)
         raise ConflictError(
-            f"cannot evict {vm.spec.name}: it is not on this node, {local.settings.name}",
+            f"cannot evict {own_name(vm.spec.name)}: it is not on this node, {local.settings.name}",
             hint="run the command on the VM's node, which formation ps shows",
         )
     # Fail before a migration if the eviction could not be stored afterwards.

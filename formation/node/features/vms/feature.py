@@ -12,6 +12,7 @@ from formation.core.event.pins import Pin
 from formation.core.failover import EMPTY_DISKS, reports_empty_disks
 from formation.core.model.copies import is_automatic
 from formation.core.model.workload.reasons import reports_unusable_disk
+from formation.core.own_names import own_name
 from formation.core.spec import VmPhase, VmRecord
 from formation.core.spec.containers import containers_of, without_containers
 from formation.core.spec.kept_data import is_disposable
@@ -95,7 +96,11 @@ def _vms(local: LocalNode, vm_views: VmViews) -> Iterator[Problem]:
     for vm in (each for each in local.state.view.vms(Level.OBSERVED) if not each.spec.clone_of):
         node_name = local.node_name(vm.placement.node_id) if vm.placement else ""
         phase, reason = vm_views.phase(vm, Level.OBSERVED)
-        problems = vm_problems(vm, phase, reason, vm_views.copies(vm), node_name=node_name, now_ms=now_ms)
+        reason = local.text_about(vm, reason)
+        copy_problem = local.text_about(vm, vm.status.copy.problem)
+        problems = vm_problems(
+            vm, phase, reason, vm_views.copies(vm), copy_problem=copy_problem, node_name=node_name, now_ms=now_ms
+        )
         if is_being_updated(local, vm):
             problems = (replace(each, is_past=True) if each.kind in COVERED_KINDS else each for each in problems)
         # An app VM that is down is one problem, however many containers it has.
@@ -138,14 +143,14 @@ def _checks(local: LocalNode, vm_views: VmViews) -> Findings:
 def _empty_starts(vms: Sequence[VmRecord]) -> Finding:
     if names := [vm.spec.name for vm in vms if any(map(reports_unusable_disk, (vm.status.reason, vm.status.copy.problem)))]:
         fix = f"formation vm show {names[0]} names the disk; formation vm recover {names[0]} restores the newest backup"
-        return Finding(Mark.WARN, f"a disk is missing or damaged: {some_names(names)}", fix=fix)
+        return Finding(Mark.WARN, f"a disk is missing or damaged: {some_names(map(own_name, names))}", fix=fix)
     # Each update gives an app's service a new root disk, so only its volumes and snapshots are data.
     stateful = (vm for vm in vms if vm.spec.app is None or vm.spec.volumes or vm.spec.snapshots)
     names = [vm.spec.name for vm in stateful if reports_empty_disks(vm.status.reason) and not is_disposable(vm.spec)]
     if not names:
         return ok("no VM has lost its disks")
     fix = f"formation disk list, then formation vm recover {names[0]} --disk ID; to accept it: formation vm restart {names[0]}"
-    return Finding(Mark.WARN, f"{EMPTY_DISKS}: {some_names(names)}", fix=fix)
+    return Finding(Mark.WARN, f"{EMPTY_DISKS}: {some_names(map(own_name, names))}", fix=fix)
 
 
 def _failover(vms: Sequence[VmRecord]) -> Finding:
@@ -154,7 +159,9 @@ def _failover(vms: Sequence[VmRecord]) -> Finding:
     names = [vm.spec.name for vm in uncopied if vm.spec.volumes and vm.spec.failover_s and vm.spec.when_cut_off is None]
     if not names:
         return ok("no VM with volumes fails over without them unless its owner has confirmed that")
-    text = f"these VMs have volumes, and would start with empty ones if their node were lost: {some_names(names)}"
+    text = (
+        f"these VMs have volumes, and would start with empty ones if their node were lost: {some_names(map(own_name, names))}"
+    )
     return Finding(Mark.WARN, text, fix=f"formation vm update {names[0]} --failover off or --copies 1, or confirm a duration")
 
 

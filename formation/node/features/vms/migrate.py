@@ -21,6 +21,7 @@ from formation.api.vms import MIGRATE_VM, MigrationTarget
 from formation.core.codec import decode
 from formation.core.errors import ConflictError, FormationError
 from formation.core.ids import NodeId, pick_by_name_or_prefix
+from formation.core.own_names import own_name
 from formation.core.spec.containers import enclosing_vm_id
 from formation.node.checks.containers import check_may_operate_app_vm
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
@@ -136,5 +137,7 @@ class MigrateApi:
         check_may_operate_app_vm(local, vm, permit.account_id, action="migrate it")
         body = decode(permit.intent.body, MigratePermit)
         if body.from_node != local.node_id:
-            raise ConflictError(f"{vm.spec.name} is no longer on the source node", hint=f"formation vm show {vm.spec.name}")
+            raise ConflictError(
+                f"{own_name(vm.spec.name)} is no longer on the source node", hint=f"formation vm show {vm.spec.name}"
+            )
         return await self._vmm.move_vm(enclosing_vm_id(vm), body.to_node)

@@ -58,7 +58,7 @@ class PlacementApi:
             "phase": shown["phase"],
             "reason": shown["reason"],
             "node": shown["node"],
-            "why": vm.placement.why if vm.placement is not None else "",
+            "why": self._local.text_about(vm, vm.placement.why) if vm.placement is not None else "",
             "service": shown["service"],
         }
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from functools import partial
 from itertools import chain
 
+from formation.core.own_names import own_name
 from formation.core.units import format_size
 from formation.node.feature import Feature, Findings
 from formation.node.features.volumes.api import VolumeRecords
@@ -27,13 +28,13 @@ def disks_feature(local: LocalNode, disk_sets: DiskSets, vm_views: VmViews, uses
     return Feature(
         name="disks",
         routes=[*api.routes(), *VolumeRecords(local, vm_views, uses).routes()],
-        problems=[partial(_stuck_volumes, disk_sets), partial(_unprotected_folders, mirrors)],
+        problems=[partial(_stuck_volumes, local, disk_sets), partial(_unprotected_folders, mirrors)],
         probes=[partial(_probe, disk_sets)],
         checks=[partial(_detached_volumes, local), partial(_full_disks, local, vm_views, uses)],
     )
 
 
-def _stuck_volumes(disks: DiskSets) -> Iterator[Problem]:
+def _stuck_volumes(local: LocalNode, disks: DiskSets) -> Iterator[Problem]:
     """Report the detached volumes whose data has stopped arriving. A VM reports its own disks."""
     for disk_id in disks.retention.origins:
         progress = disks.live.progress_in(disks.retention.folders.path(disk_id))
@@ -41,7 +42,7 @@ def _stuck_volumes(disks: DiskSets) -> Iterator[Problem]:
             yield Problem(
                 kind="copy",
                 subject=volume.volume_id,
-                text=f"volume {volume.name} has only a part of its data: {progress.problem}",
+                text=f"volume {local.own_volume(volume.name, volume.owner)} has only a part of its data: {progress.problem}",
                 hint="if that cannot be fixed, give up the new writes and restore a backup: formation backup list",
                 account=volume.owner,
             )
@@ -69,7 +70,7 @@ async def _retained(disks: DiskSets) -> Finding:
     if not sets:
         return ok("none on this node")
     size = format_size(sum(one.size_bytes for one in sets))
-    text = f"this node keeps {size} that no VM uses, from: {some_names(one.name or one.id for one in sets)}"
+    text = f"this node keeps {size} that no VM uses, from: {some_names(own_name(one.name) or one.id for one in sets)}"
     return Finding(Mark.WARN, text, fix="formation disk list; then recover, export or remove them")
 
 
@@ -80,7 +81,7 @@ def _detached_volumes(local: LocalNode) -> dict[str, Finding]:
     volumes = [one for one in own if one.disk_id and not (one.taken_ms or one.is_removed)]
     points = ((one, view.volume_point(one)) for one in volumes)
     names = [
-        one.name
+        local.own_volume(one.name, one.owner)
         for one, point in points
         if point is None or point.taken_ms < one.written_ms or (one.written_ms and not set(point.holders) - {one.node_id})
     ]

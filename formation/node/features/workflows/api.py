@@ -108,21 +108,14 @@ class WorkflowApi:
             reports.asked.set()
         progress = self._progress(owner, workflow_id, cursor)
         if progress["reports"] or progress["state"] not in ("running", "stalled"):
-            return self._reworded(owner, progress)
+            return progress
         if reports is not None and self._runner.is_running(owner, workflow_id):
             with trio.move_on_after(NEWS_WAIT_S):
                 await reports.changed.wait()
         else:
             self._runner.wake()
             await trio.sleep(RUNNER_WAIT_S)
-        return self._reworded(owner, self._progress(owner, workflow_id, cursor))
-
-    def _reworded(self, owner: str, progress: WorkflowProgress) -> WorkflowProgress:
-        reword = self._local.own_names(owner).reword
-        progress["reports"] = [each | {"text": reword(each["text"])} for each in progress["reports"]]
-        if error := progress.get("error"):
-            error["message"] = reword(error["message"])
-        return progress
+        return self._progress(owner, workflow_id, cursor)
 
     def _progress(self, owner: str, workflow_id: str, cursor: str) -> WorkflowProgress:
         workflow, reports = self._find(owner, workflow_id), self._runner.logs.get((owner, workflow_id))

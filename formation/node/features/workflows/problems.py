@@ -11,6 +11,7 @@ from formation.apps.engine.turn import Conclusion
 from formation.core.app import is_clone
 from formation.core.errors import DecodeError
 from formation.core.model.workload.workflow import Purpose, Workflow, change_name
+from formation.core.own_names import own_name
 from formation.core.workflows.journal import unpack
 from formation.node.features.workflows.api import ORPHAN_S_MAX, recorded_failure
 from formation.node.features.workflows.runner import WorkflowRunner
@@ -40,7 +41,7 @@ def abandoned_releases(local: LocalNode, runner: WorkflowRunner) -> Iterator[Pro
     for each in (one for one in workflows if one.kind not in _OF_CLONES):
         is_urgent = each.is_changing or each.name == change_name(each.app)
         if is_urgent and runner.unchanged_s(each) > ORPHAN_S_MAX and not runner.is_queued(each):
-            text = f"the {each.kind} of {each.app} is unfinished, and no node can carry it out now"
+            text = f"the {each.kind} of {own_name(each.app)} is unfinished, and no node can carry it out now"
             yield _unfinished(each.owner, each.app, text, "start the nodes that are down, or run its command again")
 
 

@@ -18,6 +18,7 @@ import structlog
 import trio
 
 from formation.core.errors import FormationError
+from formation.core.own_names import own_name
 from formation.core.spec import Desired
 from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.pack.guest import SYNC_PROGRAM
@@ -142,7 +143,9 @@ class Captures:
             async with self._context.mirrors.updating(record, guest) as session:
                 yield session
         except GuestLostError as exc:
-            raise CaptureInterruptedError(f"{record.spec.name} stopped responding while its host folders were copied") from exc
+            raise CaptureInterruptedError(
+                f"{own_name(record.spec.name)} stopped responding while its host folders were copied"
+            ) from exc
 
     def _is_mirror_stale(self, vm_id: str, guest: BootedVm | None) -> bool:
         record = self._context.state.view.vm(vm_id)

@@ -18,6 +18,7 @@ from formation.backup.store import storage_errors
 from formation.core.errors import ConflictError, HostError
 from formation.core.ids import NodeId
 from formation.core.model.copies import RESTORING, PointRef
+from formation.core.own_names import own_name
 from formation.core.spec import VmRecord
 from formation.supervision import report_fault
 from formation.vmm.copies.context import CopyContext
@@ -215,7 +216,7 @@ class Copier:
         """Return a VM's record. Raises `ConflictError` unless its current disks are here, and have this origin."""
         record = self.local_record(vm_id)
         if origin != self.origin_of(vm_id):
-            raise ConflictError(f"the disks of {record.spec.name} were replaced", hint="try again in a moment")
+            raise ConflictError(f"the disks of {own_name(record.spec.name)} were replaced", hint="try again in a moment")
         return record
 
     def origin_of(self, vm_id: str) -> Origin:
@@ -235,12 +236,16 @@ class Copier:
         if held is not None and not is_placed and (failure := context.ledger.failure):
             raise HostError(failure.message, hint=failure.hint)
         if held is None or not is_placed or (spec.recovery is not None and held.fence < spec.recovery.fence):
-            raise ConflictError(f"the disks of {spec.name} have not arrived on its node yet", hint="try again in a moment")
+            raise ConflictError(
+                f"the disks of {own_name(spec.name)} have not arrived on its node yet", hint="try again in a moment"
+            )
         if spec.restore and held.restored < spec.boot_generation:
-            raise ConflictError(f"a snapshot is about to replace the disks of {spec.name}", hint="try again once it runs")
+            raise ConflictError(
+                f"a snapshot is about to replace the disks of {own_name(spec.name)}", hint="try again once it runs"
+            )
         runtime = context.runtimes.get(vm_id)
         if (runtime is None or runtime.vm is None) and not self._has_disks(vm_id):
-            raise ConflictError(f"{spec.name} has no disks yet", hint="start it with: formation vm start")
+            raise ConflictError(f"{own_name(spec.name)} has no disks yet", hint="start it with: formation vm start")
         return record
 
     def _has_disks(self, vm_id: str) -> bool:

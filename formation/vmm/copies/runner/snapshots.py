@@ -6,6 +6,7 @@ import trio
 
 from formation.core.errors import FormationError, QuorumError, UnavailableError
 from formation.core.event import SnapshotSaved
+from formation.core.own_names import own_name
 from formation.core.spec import SnapshotWish, VmRecord
 from formation.core.spec.containers import enclosing_vm_id
 from formation.core.spec.service_backups import memory_snapshot_name
@@ -43,4 +44,4 @@ async def _wait_for_memory(copier: Copier, container: VmRecord, wanted: Snapshot
             if not any(each.name == name and each.revision > app.status.revision for each in app.spec.snapshots):
                 return
             await trio.sleep(POLL_S)
-    raise UnavailableError(f"{container.spec.runs_in} did not save its memory in time")
+    raise UnavailableError(f"{own_name(container.spec.runs_in or '')} did not save its memory in time")

@@ -77,7 +77,7 @@ def test_a_loss_is_found_behind_later_backups_and_at_other_targets(mib):
 
 def test_an_uncertain_loss_is_only_a_question():
     assert outcome(backup(1, 0, volume_id="a"), backup(2, 0, volume_id="b"), backup(3, 0, volume_id="b")) == (3, "questions")
-    (question,) = point_questions(saved_volume(taken_ms=4000), {1000: MIB, 2000: MIB, 3000: 1, 5000: MIB})
+    (question,) = point_questions(saved_volume(taken_ms=4000), {1000: MIB, 2000: MIB, 3000: 1, 5000: MIB}, {})
     assert "--at 1970-01-01T00:00:02Z" in question
     assert outcome(backup(1, is_old=True), backup(2, 1, is_old=True)) == (2, "questions")
     assert outcome(backup(1), backup(2, None, release=replace(RELEASE, services=()))) == (2, "questions")

@@ -191,7 +191,7 @@ async def test_a_plan_shows_local_ports_each_services_part_of_the_data_and_one_t
         web = {"image": "web:1", "volumes": ["./data:/data"], "ports": ["127.0.0.1:8080:80"]}
         search = {"image": "db:1", "volumes": ["./data/index:/index"], "scale": 2}
         plan = await me.call(me.apps.plan, me.write({"web": web, "search": search}))
-        lines = [line.strip() for line in plan_lines(plan.as_dict(), color=False)]
+        lines = [line.strip() for line in plan_lines(plan.as_dict(), color=False, origins=plan.origins)]
         assert {"publishes 127.0.0.1:8080:80/tcp", "data: ./data", "data: ./data/index"} <= set(lines)
         assert sum(line.startswith("receives") for line in lines) == 1
         assert "+ create   service search: 2 replicas of CPU and memory as needed, in the app VM" in lines

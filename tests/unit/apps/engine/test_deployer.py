@@ -307,8 +307,9 @@ async def test_up_asks_before_a_service_loses_the_volume_that_its_image_declares
         monkeypatch.setattr(sources, "pull_image", lambda _, reference, **__: describe(None, digest_of(reference)))
         await me.up({"db": {"image": "db:1"}})
         (volume,), count = volume_paths(me.vms["shop-db"].spec), me.intent_count
+        loss = f"without the data that db has at /data, which stays in the volume db:/data .*volume: {volume}"
         for edited in ({"db": {"image": "db:2"}}, {"pg": {"image": "db:1"}}, {"db": shop()["db"]}):
-            with pytest.raises(UsageError, match=f"without the data that db has at /data, which stays in the volume {volume}"):
+            with pytest.raises(UsageError, match=loss):
                 await me.up(edited, remove_orphans=True)
         assert me.intent_count == count
         mounted = {"volumes": ["/data"], "x-formation": {"mounts": {"/data": {"volume": volume}}}}

@@ -2,7 +2,7 @@ from pathlib import PurePosixPath
 
 import pytest
 
-from formation.apps.engine.origins import origins_of_services
+from formation.apps.planning.origins import origins_of_services
 from formation.compose.names import data_volume_name
 from formation.core.app import BindMount, MountKind, ServiceRelease
 from formation.core.share import ShareSpec, folder_share_name

@@ -13,6 +13,7 @@ import trio
 from formation.backup.objects import object_id
 from formation.core.errors import ConflictError, FormationError, RemoteFault, UnavailableError, error_from_code
 from formation.core.ids import NodeId, is_vm_id
+from formation.core.own_names import own_name
 from formation.core.spec import VmRecord, VmSpec
 from formation.core.spec.containers import without_containers
 from formation.node.features.backups.capture.barrier import Barrier
@@ -79,7 +80,7 @@ def node_of(local: LocalNode, vm_id: str) -> str:
     if (claim := local.state.view.claim(vm_id)) is None:
         name = _name_of(local, vm_id)
         raise ConflictError(
-            f"cannot back up {name}: it is not placed on a node, so it has no disks", hint=f"formation vm show {name}"
+            f"cannot back up {own_name(name)}: it is not placed on a node, so it has no disks", hint=f"formation vm show {name}"
         )
     return claim.node_id
 
@@ -161,7 +162,7 @@ def warnings_of(local: LocalNode, results: Mapping[str, Result]) -> Iterator[str
     """Yield a sentence for each result that has a warning."""
     for vm_id, result in sorted(results.items()):
         if result.warning:
-            yield f"{_name_of(local, vm_id)} {printable(result.warning)}"
+            yield f"{own_name(_name_of(local, vm_id))} {printable(result.warning)}"
 
 
 def _name_of(local: LocalNode, vm_id: str) -> str:
@@ -189,7 +190,8 @@ class _Run:
         local = self._local
         if self._node_id == local.node_id:
             return await perform(local, self._copies, self._disk_sets, local.node_id, self._task, self)
-        message = f"cannot back up {_name_of(local, self._task.subject)}: its node {self._node_name} is unreachable"
+        name = own_name(_name_of(local, self._task.subject))
+        message = f"cannot back up {name}: its node {self._node_name} is unreachable"
         unreachable = UnavailableError(message, hint="formation node list")
         if not local.is_live_member(self._node_id):
             raise unreachable

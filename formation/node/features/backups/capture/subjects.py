@@ -15,6 +15,7 @@ from formation.core.app import AppRelease
 from formation.core.codec import encode
 from formation.core.errors import ConflictError
 from formation.core.model.volume import VolumeRecord
+from formation.core.own_names import own_name
 from formation.core.spec import ROOT_DISK, VmSpec
 from formation.core.spec.architectures import running_image
 from formation.core.units import MIB
@@ -58,7 +59,7 @@ async def disks_of_vm(copies: Copies, disk_sets: DiskSets, vm_id: str, participa
         current = copies.copier.local_record(vm_id)
         await context.check_disks(current)
         if (copies.copier.origin_of(vm_id), _disk_names(current.spec)) != (origin, names):
-            raise CaptureInterruptedError(f"the disks of {record.spec.name} were replaced during the backup")
+            raise CaptureInterruptedError(f"the disks of {own_name(record.spec.name)} were replaced during the backup")
 
     await context.check_disks(record)
     return Subject(

@@ -183,7 +183,9 @@ class _Fetch:
         )
         node_id = self._home_of(volume.name)
         if isinstance(disk := await self.disks.stage(node_id, wanted, read, opened), NoDisk):
-            raise self._error_of(disk, volume=volume.name, node=self.local.node_name(node_id))
+            raise self._error_of(
+                disk, volume=self.local.own_volume(volume.name, self.owner), node=self.local.node_name(node_id)
+            )
         return RestoredVolume(
             name=volume.name,
             size_gib=volume.size_gib,
@@ -200,7 +202,11 @@ class _Fetch:
             placement = view.claim(volume.vm_id) if volume.taken_ms else None
             if node_id := (volume.node_id if placement is None else placement.node_id):
                 return NodeId(node_id)
-        raise _DrillError("not run", f"no node has volume {name} and its keys", hint="formation volume list")
+        raise _DrillError(
+            "not run",
+            f"no node has volume {self.local.own_volume(name, self.owner)} and its keys",
+            hint="formation volume list",
+        )
 
     async def _verify_images(self, target: StoredTarget, backup: AppBackup, read: Read) -> None:
         """The clone uses the cluster's images, but a new machine would need these."""

@@ -16,6 +16,7 @@ from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.model.copies import PointRef
+from formation.core.own_names import own_name
 from formation.core.spec import VmRecord
 from formation.core.spec.containers import enclosing_vm_id
 from formation.node.features.backups.access import CREATE_VERB, check_permit
@@ -144,12 +145,15 @@ class PointRequests:
         if vm is None:
             raise NotFoundError(f"no VM has the id {vm_id[:40]!r}", hint="formation vm list")
         if check_permit(self._local, raw, verb=CREATE_VERB, object_id=vm_id, caller=caller).account_id != vm.owner:
-            raise DeniedError(f"cannot back up {vm.spec.name}: it belongs to another account", hint="use the owner's account")
+            raise DeniedError(
+                f"cannot back up {own_name(vm.spec.name)}: it belongs to another account", hint="use the owner's account"
+            )
         return vm
 
     async def _request(self, node_id: NodeId, vm: VmRecord, permit: bytes) -> PointRef:
         error = UnavailableError(
-            f"cannot back up {vm.spec.name}: its node {self._local.node_name(node_id)} is unreachable or runs an older version",
+            f"cannot back up {own_name(vm.spec.name)}: "
+            f"its node {self._local.node_name(node_id)} is unreachable or runs an older version",
             hint=f"formation backup list {vm.spec.name} shows the points that exist",
         )
         payload = await request_job(

@@ -19,6 +19,7 @@ from formation.backup.extract import Extract
 from formation.core.errors import ConflictError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.model.copies import BackupSet, Point
+from formation.core.own_names import own_name
 from formation.node.features.backups.access import readable_point
 from formation.node.features.backups.peer_jobs import with_heartbeat
 from formation.node.features.backups.points.extracts import Extracts
@@ -127,7 +128,7 @@ class PointExports:
 
         if not point.holders:
             raise ConflictError(
-                f"point {point.number} of {backups.name} is lost: no node holds it any more",
+                f"point {point.number} of {own_name(backups.name)} is lost: no node holds it any more",
                 hint=f"choose another point: formation backup list {backups.set_id}",
             )
         sources = [NodeId(holder) for holder in point.holders if holder != self._local.node_id]

@@ -6,9 +6,11 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import structlog
 
+from formation.apps.planning.origins import text_about
 from formation.backup.target.pack import PACK_SIZE_BYTES
 from formation.backup.target.record import AppBackup, SavedFolder
 from formation.backup.target.storage import AbsentTargetError, TargetFullError
@@ -70,6 +72,9 @@ class Upload:
         try:
             backup = await self._back_up(tried_ms, keys)
         except FormationError as exc:
+            # The node that reads the disks knows only their stored names.
+            specs = [service.spec for service in app.releases[-1].services] if app.releases else []
+            exc.message = text_about(exc.message, specs, partial(local.origins, app.owner))
             failure = exc
         except Exception as exc:  # noqa: BLE001 - supervision boundary
             report_fault("backups", exc)

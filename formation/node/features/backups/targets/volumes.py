@@ -163,7 +163,9 @@ class Volumes:
     def _assign(self, kind: Literal["precopy", "export"], subject: str, volumes: Sequence[VolumeRecord]) -> Assignment:
         first, vm = volumes[0], self.local.state.view.vm(subject)
         size_max_bytes = POINT_SIZE_FACTOR_MAX * GIB * first.size_gib if vm is None else point_size_max_bytes(vm)
-        report = partial(self.report, f"sending {', '.join(volume.name for volume in volumes)} to")
+        report = partial(
+            self.report, f"sending {', '.join(self.local.own_volume(each.name, each.owner) for each in volumes)} to"
+        )
         return Assignment(
             node_of(self.local, subject) if first.taken_ms else first.node_id,
             Task(kind=kind, owner=first.owner, subject=subject, target=self.target_name, base=self._bases.get(subject)),
@@ -180,7 +182,10 @@ class Volumes:
         is_in_point = tree is None and backups is not None and volume.name in backups.newest_disks
         saved = self._find_point(volume, PointRef(subject, result.point_number)) if is_in_point else None
         if saved is None:
-            raise CaptureInterruptedError(f"volume {volume.name} has not arrived in its VM", hint="formation volume list")
+            raise CaptureInterruptedError(
+                f"volume {self.local.own_volume(volume.name, volume.owner)} has not arrived in its VM",
+                hint="formation volume list",
+            )
         try:
             await self._send_point(saved)
         except NotFoundError as exc:
@@ -193,7 +198,9 @@ class Volumes:
         for volume in volumes:
             now = self.local.state.view.volume(volume.owner, volume.name)
             if not volume.taken_ms and now is not None and (now.taken_ms or now.disk_id != volume.disk_id):
-                raise CaptureInterruptedError(f"volume {volume.name} was attached or replaced during the backup")
+                raise CaptureInterruptedError(
+                    f"volume {self.local.own_volume(volume.name, volume.owner)} was attached or replaced during the backup"
+                )
 
     def _has_readable_file(self, volume: VolumeRecord) -> bool:
         local, node_id = self.local, NodeId(volume.node_id)
@@ -207,14 +214,16 @@ class Volumes:
     async def _send_last_point(self, volume: VolumeRecord, *, is_required: bool) -> SavedVolume | None:
         """Send the point of a volume that no VM has. Return None if there is none, or if the volume's file is better."""
         if volume.release is not None and self._has_readable_file(volume):
-            raise CaptureInterruptedError(f"volume {volume.name} is being detached")
+            raise CaptureInterruptedError(f"volume {self.local.own_volume(volume.name, volume.owner)} is being detached")
         saved = self._find_point(volume, volume.point)
         behind_ms = math.inf if saved is None else volume.written_ms - saved.taken_ms
         if behind_ms > 0 and self._has_readable_file(volume):
             return None
         if behind_ms > STALE_AFTER_MS and is_required and volume.disk_id:
             hint = "start or upgrade the volume's node: formation volume list"
-            raise ConflictError(f"no point has the last writes to volume {volume.name}", hint=hint)
+            raise ConflictError(
+                f"no point has the last writes to volume {self.local.own_volume(volume.name, volume.owner)}", hint=hint
+            )
         if saved is None:
             return None
         try:
