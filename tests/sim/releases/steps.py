@@ -7,7 +7,6 @@ import trio
 from formation.core.errors import FormationError, UnavailableError
 from formation.core.event import parse_event
 from formation.core.event.workflows import WorkflowClaimed, WorkflowStarted
-from formation.core.intent import parse_intent
 from formation.core.model.activity import KEY_PREFIX
 from formation.node.submit import IntentSubmitter
 from formation.state.change_feed import Level
@@ -30,10 +29,10 @@ class Steps:
         self._world, self._case, self._kill_client = world, case, kill_client
         self._seen, self._withheld, self._switching = set(), [], trio.Lock()
         self._keys, self._position = {}, (0, 0)
-        submit, apply = IntentSubmitter.submit, State.apply
+        submit, apply = IntentSubmitter.submit_parsed, State.apply
 
-        async def submit_step(submitter, raw, **options):
-            return await self._submit(parse_intent(raw), lambda: submit(submitter, raw, **options))
+        async def submit_step(submitter, signed, **options):
+            return await self._submit(signed, lambda: submit(submitter, signed, **options))
 
         def apply_and_check(state, op, *, index):
             void = apply(state, op, index=index)
@@ -42,7 +41,7 @@ class Steps:
                 self._check_fence(op)
             return void
 
-        patch.setattr(IntentSubmitter, "submit", submit_step)
+        patch.setattr(IntentSubmitter, "submit_parsed", submit_step)
         patch.setattr(State, "apply", apply_and_check)
 
     async def _submit(self, signed, submit):
