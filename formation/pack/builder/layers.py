@@ -66,7 +66,7 @@ class BuildStack:
                 shutil.copyfile(self.cache.layer_path(step.layer), copy)
                 chown_to_image_root(copy)
                 job = Job(folder=str(folder.relative_to(self.cache.root)), action=UnpackLayer())
-                run_job(self.cache.root, job, on_output=self.log.write, keep_going=self._keep_going)
+                run_job(self.cache.root, job, on_output=self.log.write, keep_going=self._tick)
                 (folder / "upper").rename(place)
         mark_used(place)
         return str(place.relative_to(self.cache.root))
@@ -118,7 +118,12 @@ class BuildStack:
             action=action,
             limits=self._limits,
         )
-        return run_job(self.cache.root, job, on_output=on_output, keep_going=self._keep_going, feed=feed)
+        return run_job(self.cache.root, job, on_output=on_output, keep_going=self._tick, feed=feed)
+
+    def _tick(self) -> None:
+        """Show the lines that a step has printed before a silence, and raise if the build was cancelled."""
+        self.log.flush_if_due()
+        self._keep_going()
 
     def _failure(self, outcome: Outcome, place: Place | None, hint: str) -> FormationError:
         what = outcome.limit or (

@@ -64,8 +64,7 @@ class BuildLog:
         *lines, rest = (self._rest + piece).split(b"\n")
         for line in lines[-LAST_LINE_COUNT:]:
             self._keep(line)
-        if time.monotonic() >= self._flush_at:
-            self.flush()
+        self.flush_if_due()
         # Bound the memory used by a line that never ends.
         self._rest = rest[-LINE_LENGTH_MAX * 4 :]
 
@@ -76,6 +75,11 @@ class BuildLog:
             self._rest = b""
         self.flush()
         return "\n".join(self._last)
+
+    def flush_if_due(self) -> None:
+        """Pass the pending lines on, unless that was done a moment ago. Call it also while a step prints nothing."""
+        if self._waiting and time.monotonic() >= self._flush_at:
+            self.flush()
 
     def flush(self) -> None:
         """Pass the pending lines to `on_line`."""

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import pytest
 
@@ -104,6 +105,19 @@ def log(tmp_path_factory: pytest.TempPathFactory) -> Callable[[list[str]], Build
         return BuildLog(tmp_path_factory.mktemp("logs") / "a.log", on_line=lines.append, size_max_bytes=1000)
 
     return make
+
+
+def test_a_line_before_a_silence_is_shown_after_the_interval(log, monkeypatch) -> None:
+    now_s, told = 0.0, []
+    monkeypatch.setattr("formation.pack.builder.log.time", SimpleNamespace(monotonic=lambda: now_s))
+    with log(told) as build_log:
+        build_log.begin_step("1/1 RUN make")
+        build_log.write(b"begun\n")
+        build_log.flush_if_due()
+        assert told == []
+        now_s += 1
+        build_log.flush_if_due()
+        assert told == ["begun"]
 
 
 def test_the_build_log_is_bounded_and_keeps_the_last_lines(log: Callable[[list[str]], BuildLog]) -> None:
