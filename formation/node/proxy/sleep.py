@@ -26,7 +26,7 @@ from formation.node.proxy.relay import find_holder
 from formation.node.queries.local import LocalNode
 from formation.node.queries.vms import VmViews
 from formation.releases import release_of
-from formation.vmm.lifecycle.sleeper import REQUEST_S_MAX
+from formation.vmm.lifecycle.sleeper import WAIT_S_MAX
 from formation.vmm.service.guest_access import GuestAccess
 
 log = structlog.get_logger(__name__)
@@ -34,8 +34,6 @@ log = structlog.get_logger(__name__)
 PROTOCOL = "/formation/sleep/1"
 SLEEP_VERB = "vm.sleep"
 WAKE_VERB = "vm.wake"
-# The holder's own limit with a margin, so that its error arrives first. A node serves a peer's request for at most 120 s.
-WAIT_S_MAX = REQUEST_S_MAX + 10.0
 RESPONSE_TIMEOUT_S = WAIT_S_MAX + 15.0
 # An error with its hint.
 RESPONSE_SIZE_MAX_BYTES = 4 * 1024

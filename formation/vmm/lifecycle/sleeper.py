@@ -67,6 +67,8 @@ REJECT_PAUSE_S = 0.25
 LAST_RUN_S = 120.0
 # A node serves a peer's request for at most 120 s. The client asks again if a slow machine needs longer.
 REQUEST_S_MAX = 90.0
+# The holder's own limit with a margin, so that its error arrives first. A node serves a peer's request for at most 120 s.
+WAIT_S_MAX = REQUEST_S_MAX + 10.0
 POLL_S = 0.02
 
 # With these goals the guest is only woken to shut down, and the owner must be able to stop it on a full node.

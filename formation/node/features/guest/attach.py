@@ -56,7 +56,6 @@ from formation.node.proxy.permit import (
     workflow_of,
 )
 from formation.node.proxy.relay import holder_of, open_stream, reading_response
-from formation.node.proxy.sleep import WAIT_S_MAX as WAKE_S_MAX
 from formation.node.queries.local import LocalNode
 from formation.node.queries.vms import VmViews
 from formation.p2p.limits.concurrency import Slots
@@ -66,6 +65,7 @@ from formation.p2p.wire.rpc import printable
 from formation.vmm.guest.console import ConsoleStream
 from formation.vmm.guest.run_log import CHUNK_SIZE_MAX_BYTES as RUN_CHUNK_SIZE_MAX_BYTES
 from formation.vmm.lifecycle.jobs import JobRunner
+from formation.vmm.lifecycle.sleeper import WAIT_S_MAX as WAKE_S_MAX
 from formation.vmm.service.guest_access import GuestAccess
 
 log = structlog.get_logger(__name__)
