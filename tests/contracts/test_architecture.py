@@ -178,7 +178,7 @@ VIOLATIONS = [
     ("node/run", "testing.store", "Packages import only lower layers"),
     ("cli/framework/output", "state.log.op", "The command line reaches the node through its API"),
     ("state/log/op", "state.log.block", "No import cycles"),
-    ("node/features/sleep", "node.features.volumes", "Features do not import each other"),
+    ("node/features/sleep/feature", "node.features.volumes", "Features do not import each other"),
     ("node/queries/local", "vmm.plan", "What features share depends on none of them"),
     ("vmm/plan", "vmm.service", "Layers of formation.vmm"),
     ("apps/planning/steps", "apps.engine.turn", "Layers of formation.apps"),

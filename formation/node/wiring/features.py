@@ -28,7 +28,7 @@ from formation.node.features.process.diagnostics import DiagnosticsApi
 from formation.node.features.process.feature import process_feature
 from formation.node.features.scaling import scaling_feature
 from formation.node.features.sharing.feature import sharing_feature
-from formation.node.features.sleep import sleep_feature
+from formation.node.features.sleep.feature import sleep_feature
 from formation.node.features.state.feature import state_feature
 from formation.node.features.storage.feature import storage_feature
 from formation.node.features.vms.feature import vms_feature

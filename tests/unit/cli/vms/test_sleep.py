@@ -12,7 +12,7 @@ from formation.cli.guest import top
 from formation.core.app import AppRecord
 from formation.core.errors import ConflictError
 from formation.core.intent import parse_intent
-from formation.node.proxy.sleep import SLEEP_VERB, WAKE_VERB
+from formation.node.features.sleep.api import SLEEP_VERB, WAKE_VERB
 
 
 def spec_of(run, name):

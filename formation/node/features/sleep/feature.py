@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from formation.node.feature import Feature
-from formation.node.proxy.sleep import SleepApi
+from formation.node.features.sleep.api import SleepApi
 from formation.node.queries.local import LocalNode
 from formation.node.queries.vms import VmViews
 from formation.vmm.service.guest_access import GuestAccess

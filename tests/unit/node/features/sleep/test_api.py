@@ -18,7 +18,7 @@ from formation.core.grants import Role
 from formation.core.model.guest_exec import Kind
 from formation.core.spec import Desired
 from formation.node.features.guest.attach import EXEC_VERB
-from formation.node.proxy.sleep import PROTOCOL, SLEEP_VERB, WAKE_VERB
+from formation.node.features.sleep.api import PROTOCOL, SLEEP_VERB, WAKE_VERB
 from tests.unit.node.asgi import Answer
 from tests.unit.node.features.guest.test_guest_exec import session
 from tests.unit.node.nodes import OTHER, Nodes, advertised, eventually, running

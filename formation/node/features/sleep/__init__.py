@@ -1,0 +1,1 @@
+"""Requests to put a VM to sleep or to wake it."""
