@@ -20,6 +20,8 @@ from formation.core.model.workload.clone import drill_name, original_of, rehears
 
 APP_VM_SUFFIX = "--vm"
 _GENERATED_VOLUME = re.compile(r"[a-z0-9-]+-[a-z2-7]{6}")
+# The owner's name includes the noun.
+_NOUNS = ("the app VM ", "the VM ", "app VM ", "VM ", "the clone ", "")
 
 Origins = Mapping[str, str]
 """What the owner calls each volume and host folder, by its stored name."""
@@ -42,6 +44,16 @@ def own_name(name: str) -> str:
 def vm_title(name: str) -> str:
     """Return `VM NAME`, or the owner's name for a generated one, which needs no noun."""
     return f"VM {name}" if own_name(name) == name else own_name(name)
+
+
+def with_noun(noun: str, name: str) -> str:
+    """Return `the NOUN NAME`, or the owner's name for a generated one, which needs no noun."""
+    return f"the {noun} {name}" if own_name(name) == name else own_name(name)
+
+
+def former_vm_title(name: str, state: str) -> str:
+    """Return `the deleted VM NAME` or the like. The owner's name for a generated one has the state behind it."""
+    return f"the {state} VM {name}" if own_name(name) == name else f"{own_name(name)} ({state})"
 
 
 def clone_title(name: str) -> str:
@@ -84,10 +96,18 @@ def with_own_names(text: str, *, vms: Iterable[str] = (), volumes: Origins, fold
       folders: the origin of each host folder's share.
     """
     for name, origin in volumes.items():
-        text = text.replace(f"volume {name}", f"volume {origin}").replace(f"disk {name}", f"disk {origin}")
+        text = _replace(_replace(text, f"volume {name}", f"volume {origin}"), f"disk {name}", f"disk {origin}")
     for name, origin in folders.items():
-        text = text.replace(f"the shared directory {name}", origin).replace(name, origin)
+        text = _replace(_replace(text, f"the shared directory {name}", origin), name, origin)
     prose, program, command = text.partition("formation ")
-    for name in sorted(vms, key=len, reverse=True):
-        prose = prose.replace(name, own_name(name))
+    for name in (each for each in vms if each in prose and own_name(each) != each):
+        for noun in _NOUNS:
+            prose = _replace(prose, noun + name, own_name(name))
     return prose + program + command
+
+
+def _replace(text: str, old: str, new: str) -> str:
+    """Replace whole words, but not in a longer name, an option, a path or quotes."""
+    if old not in text:
+        return text
+    return re.sub(rf"""(?<![\w/.='"`-]){re.escape(old)}(?![\w/=-]|\.\w)""", lambda _: new, text)

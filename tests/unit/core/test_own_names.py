@@ -1,7 +1,17 @@
 import pytest
 
 from formation.core.model.workload.clone import clone_volume_name
-from formation.core.own_names import clone_title, ending_in_clones, own_name, own_volume, own_volumes, vm_title, with_own_names
+from formation.core.own_names import (
+    clone_title,
+    ending_in_clones,
+    former_vm_title,
+    own_name,
+    own_volume,
+    own_volumes,
+    vm_title,
+    with_noun,
+    with_own_names,
+)
 
 DATA, NAMED, FOLDER = "roun--templat-xly7bj", "shop-postgres-hvn26x", "folder-" + "1bcad0" * 4
 CLONED = clone_volume_name("twin", NAMED)
@@ -70,4 +80,39 @@ def test_a_finished_text_gets_the_given_names_once(text, expected):
     ],
 )
 def test_commands_paths_and_other_names_stay_in_a_finished_text(text):
+    assert finished(text) == text
+
+
+def test_a_noun_comes_only_before_a_chosen_name():
+    assert (with_noun("job", "shop-sync"), with_noun("job", "shop--drill-sync")) == (
+        "the job shop-sync",
+        "the clone of shop-sync",
+    )
+    assert former_vm_title("web", "deleted") == "the deleted VM web"
+    assert former_vm_title("shop--vm", "deleted") == "shop's VM (deleted)"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("web is not the app VM shop--vm", "web is not shop's VM"),
+        ("the VM shop--vm publishes it", "shop's VM publishes it"),
+        ("cannot remove the clone shop--drill", "cannot remove the clone of shop"),
+        ("the VM web has ended", "the VM web has ended"),
+    ],
+)
+def test_a_finished_text_gets_no_second_noun(text, expected):
+    assert with_own_names(text, vms=["web", "shop--vm", "shop--drill"], volumes={}, folders={}) == expected
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"add --volume {DATA}, or --service=shop--vm",
+        f"cannot open /.formation-shares/{FOLDER}/a",
+        "a VM named 'shop--vm' already exists",
+        "my-shop--vm lacks volume shop--vm-xly7bj",
+    ],
+)
+def test_options_quotes_and_longer_names_stay_in_a_finished_text(text):
     assert finished(text) == text
