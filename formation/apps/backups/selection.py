@@ -243,16 +243,16 @@ class Selection:
             if is_mirror_name(old.name) and (old.name not in volumes or not any(each.is_mirrored for each in later.folders)):
                 # Its folders have snapshots instead.
                 continue
-            subject = f"volume {own_volume(old.name, origins)}"
+            subject, shown = f"volume {old.name}", f"volume {own_volume(old.name, origins)}"
             if (new := volumes.get(old.name)) is None:
                 is_needed = old.name in (only or volumes_of(later.release.services))
-                yield _Loss(subject, f"lacks {subject}, which is in", is_empty=is_needed)
+                yield _Loss(subject, f"lacks {shown}, which is in", is_empty=is_needed)
             elif old.volume_id and new.volume_id not in ("", old.volume_id) and _size_bytes(new) < LOST_BYTES_MIN:
-                yield _Loss(subject, f"has a new and nearly empty {subject}, in place of that in")
+                yield _Loss(subject, f"has a new and nearly empty {shown}, in place of that in")
             elif old.data_bytes is None or new.data_bytes is None:
-                yield from _shrinkage(subject, old.size_bytes, new.size_bytes)
+                yield from _shrinkage(subject, old.size_bytes, new.size_bytes, shown=shown)
             else:
-                yield from _shrinkage(subject, old.data_bytes, new.data_bytes)
+                yield from _shrinkage(subject, old.data_bytes, new.data_bytes, shown=shown)
         if not only:
             yield from _folder_losses(earlier, later)
 
@@ -278,6 +278,7 @@ class _Loss:
     """Data that a backup has less than an earlier one."""
 
     subject: str
+    """Identifies the data in all backups, so it has the stored name."""
     text: str
     """Stands between the names of the two backups."""
     is_empty: bool = False
@@ -297,9 +298,9 @@ def _folder_losses(earlier: AppBackup, later: AppBackup) -> Iterator[_Loss]:
             yield _Loss(subject, f"lacks {subject}, which is in")
 
 
-def _shrinkage(subject: str, old_bytes: int, new_bytes: int) -> Iterator[_Loss]:
+def _shrinkage(subject: str, old_bytes: int, new_bytes: int, *, shown: str = "") -> Iterator[_Loss]:
     if old_bytes - new_bytes > max(LOST_BYTES_MIN, old_bytes * LOST_SHARE_MIN):
-        text = f"has a far smaller {subject}: {format_size(new_bytes)}, against {format_size(old_bytes)} in"
+        text = f"has a far smaller {shown or subject}: {format_size(new_bytes)}, against {format_size(old_bytes)} in"
         yield _Loss(subject, text)
 
 

@@ -108,3 +108,14 @@ def test_a_wrong_clock_does_not_change_the_last_backup():
 @pytest.mark.parametrize("name", ["data", "shop-data", "shop_data"])
 def test_a_volume_is_found_by_each_of_its_names(name):
     assert find_volume(choose(backup(1)).found.backup, name).name == "shop-data"
+
+
+def test_two_lost_volumes_with_one_origin_are_two_losses():
+    names = ("shop--data-aaaaaa", "shop--data-bbbbbb")
+    records = {}
+    for hour, kept in enumerate((names, names[:1], ()), start=1):
+        name, data = record_of([saved_volume(name=each) for each in kept], taken_ms=hour * HOUR_MS, number=hour)
+        records[Stored("usb", name)] = data
+    catalog = Catalog(records, records.get, OWNER, app_origins=dict.fromkeys(names, "./data"))
+    choice = Selection(catalog, Wanted(), is_own=lambda _: True, now_ms=1000 * HOUR_MS).choose()
+    assert sum("lacks volume ./data" in each for each in (*choice.questions, *choice.notes)) == 2
