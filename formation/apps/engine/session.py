@@ -32,9 +32,10 @@ from formation.client.vms.networks import read_docker_names
 from formation.client.volumes import TRANSFER_NAME
 from formation.compose.definition import AppDefinition
 from formation.compose.network_table import NetworkTable
-from formation.core.app import volume_paths
+from formation.core.app import AppRecord, volume_paths
 from formation.core.errors import FormationError, NotFoundError
 from formation.core.model.ingress import publication_in
+from formation.core.model.workload.docker_names import ProjectNames
 from formation.core.model.workload.runs import has_completed
 from formation.core.own_names import is_generated_volume, own_volume
 from formation.core.spec import VmPhase, VmRecord, VmSpec
@@ -49,6 +50,7 @@ class AppSession(Account):
         super().__init__(api, lambda: signer)
         self.name, self.owner = name, signer.account_id
         self._origins: dict[str, str] = {}
+        self._origins_release: tuple[int, int] | None = None
 
     def observe(self, files: AppDefinition | None = None) -> Observed:
         """Read everything that the planner needs. `files` identify the paths that were sealed to a former key."""
@@ -58,7 +60,7 @@ class AppSession(Account):
         ports = node_ports(self.api)
         table, projects = read_docker_names(self.api, self.owner) if files else (NetworkTable(), {})
         routes = {row["key"]: self._route_of(row) for row in claims}
-        self._origins |= read_origins(self.api, app)
+        self._update_origins(app, projects if files else None)
         if files and files.project_names:
             self._origins |= files.project_names.volumes
         return Observed(
@@ -78,6 +80,16 @@ class AppSession(Account):
             origins=dict(self._origins),
         )
 
+    def _update_origins(self, app: AppRecord | None, projects: Mapping[str, ProjectNames] | None) -> None:
+        """Read the origins once for each release. Only messages need them, so a failure does not end the observation."""
+        if app is None or not app.releases:
+            return
+        release = (app.releases[-1].number, app.releases[-1].created_ms)
+        if release != self._origins_release:
+            with suppress(FormationError):
+                self._origins |= read_origins(self.api, app, projects)
+                self._origins_release = release
+
     def own_volume(self, name: str) -> str:
         """Return what the owner calls one of the app's volumes, which may be newer than the last observation."""
         if not is_generated_volume(name):
@@ -91,7 +103,7 @@ class AppSession(Account):
 
     def text_about(self, spec: VmSpec, text: str) -> str:
         """Put the owner's names into a text from the status of one of the app's VMs."""
-        return text_about(text, (spec,), lambda: {name: self.own_volume(name) for name in volume_paths(spec)})
+        return text_about(text, (spec,), lambda: {name: self.own_volume(name) for name in volume_paths(spec)} | self._origins)
 
     def own_network(self, name: str) -> str:
         """Return the name of a network, or in a clone that of the original's. A clone names it as it does a volume."""

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import TypeVar
 
 from formation.api.vms import GET_VM, ShownVm
@@ -30,6 +30,8 @@ from formation.core.intent import SignedIntent
 from formation.core.own_names import own_name
 
 T = TypeVar("T")
+# A VM passes through only a few reasons during one command.
+_REASON_COUNT_MAX = 32
 
 # Polling detects what no event reports, such as an unreachable node.
 POLL_INTERVAL_S = 2.0
@@ -79,7 +81,8 @@ def follow_change(cli: Cli, vm: ShownVm, event: VmDesired | VmDeleted, *, no_wai
     if app_of(vm):
         from formation.apps.engine.origins import reported_text
 
-        watch.reported_text = partial(reported_text, cli.client, vm)
+        # Each poll repeats the reason, whose names take requests.
+        watch.reported_text = lru_cache(maxsize=_REASON_COUNT_MAX)(partial(reported_text, cli.client, vm))
     submit_and_follow(cli, cli.account.sign(event, vm["vm_id"]), watch, no_wait=no_wait, timeout_s=timeout_s)
     return watch.vm or (vm if no_wait else vm | {"phase": watch.goal.value})
 

@@ -26,7 +26,7 @@ from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import PHASE_STYLES, Column
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
-from formation.core.own_names import own_name, own_volume
+from formation.core.own_names import own_name, own_volume, with_noun
 
 if TYPE_CHECKING:
     from formation.api.apps import DataPlace
@@ -111,7 +111,7 @@ def _left_over(app: AppSummary) -> str:
     if not (found := app["interruption"]):
         return ""
     stopped = [f"{own_name(name)} is stopped" for name in found["stopped_vms"]]
-    return ", ".join([*stopped, *(f"the stand-in {own_name(name)} remains" for name in found["stand_ins"])])
+    return ", ".join([*stopped, *(f"{with_noun('stand-in', name)} remains" for name in found["stand_ins"])])
 
 
 def _last_update(app: AppStatus) -> str:
@@ -264,8 +264,7 @@ def list_apps(cli: Cli) -> None:
 )
 def show_app(cli: Cli, app: App = None) -> None:
     """Show an app's services, URLs and volumes, and what they use."""
-    from formation.apps.engine.origins import read_origins
-    from formation.apps.engine.records import get_app
+    from formation.apps.engine.origins import origins_of_volumes
     from formation.apps.status.app_status import app_status, members_of
     from formation.client.backups.folders import replaced_text
 
@@ -280,7 +279,7 @@ def show_app(cli: Cli, app: App = None) -> None:
     ]
     members = members_of(status)
     copies = {vm["vm_id"]: vm["copies"] for vm in members}
-    origins = read_origins(cli.client, get_app(cli.client, own_id(cli), status["name"]))
+    origins = origins_of_volumes(cli.client, own_id(cli), [volume["name"] for volume in status["volumes"]], app=status["name"])
     volumes: list[_VolumeRow] = [
         {**volume, "copies": copies.get(volume["vm_id"]), "own_name": own_volume(volume["name"], origins)}
         for volume in status["volumes"]
