@@ -163,7 +163,8 @@ class IntentSubmitter:
         vm = view.vm(signed.intent.object_id)
         specs = (vm.spec, self._local.enclosing_vm(vm).spec) if vm is not None and vm.owner == owner else ()
         volumes = [each.name for each in view.volumes() if each.owner == owner]
-        return text_about(text, specs, partial(self._local.origins, owner), volumes=volumes)
+        vms = [each.spec.name for each in view.vms() if each.owner == owner]
+        return text_about(text, specs, partial(self._local.origins, owner), vms=vms, volumes=volumes)
 
     async def _submit_verified(
         self, signed: SignedIntent, is_skipped: Callable[[SignedIntent], bool] | None, *, now_ms: int

@@ -133,3 +133,27 @@ def test_a_whole_life_has_only_the_owners_names(monkeypatch, tmp_path):
                 await run(command, status=int(status or 0))
 
     play(monkeypatch, story)
+
+
+def test_a_placement_and_a_drain_have_the_owners_names(monkeypatch):
+    async def story(world, run):
+        await run("up")
+        await run("down")
+        assert "the volume of ./templates" in await run("drain")
+        listed = json.loads(await run("volume list -o json", is_raw=True))
+        volume = next(each["name"] for each in listed if "templat" in each["name"])
+        image = json.loads(await run("image list -o json", is_raw=True))[0]["digest"]
+        preview = await run(f"vm create {image} --volume {volume}:/data --dry-run", status=None, is_raw=True)
+        assert "volume ./templates is on n0" in preview, preview
+
+    play(monkeypatch, story)
+
+
+def test_a_command_reads_the_names_of_an_unchanged_app_once(monkeypatch):
+    async def story(_, run):
+        await run("up")
+        requests = await run("compose stop --verbose", is_raw=True)
+        assert len(re.findall(r"GET /v1/claims\S* at ", requests)) > 1, requests
+        assert len(re.findall(r"GET \S*prefix=net\S* at ", requests)) == 1, requests
+
+    play(monkeypatch, story)

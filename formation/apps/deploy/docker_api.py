@@ -10,7 +10,7 @@ from formation.compose.definition import AppDefinition, ServiceDefinition
 from formation.compose.mapping.known_images import is_label_proxy
 from formation.compose.mapping.storage.docker_api import HOST_PROXY_HINT
 from formation.core.model.images.tag import short_name
-from formation.core.own_names import own_name
+from formation.core.own_names import with_noun
 from formation.core.spec import VmSpec
 from formation.core.spec.lan import is_on_host_network
 from formation.core.spec.layout import options_of
@@ -49,7 +49,7 @@ def _host_network_notes(app: AppDefinition, observed: Observed, labelled: Collec
         if not spec.app or spec.app.app == app.name or not _is_host_network_proxy(spec):
             continue
         if apart := [each.name for each in behind if set(spec.networks).isdisjoint(each.fields["networks"])]:
-            cause = f"the proxy {own_name(spec.name)} has network_mode: host, and shares no network with {', '.join(apart)}"
+            cause = f"{with_noun('proxy', spec.name)} has network_mode: host, and shares no network with {', '.join(apart)}"
             yield f"{cause}; {HOST_PROXY_HINT}"
 
 

@@ -21,7 +21,7 @@ from formation.client.vms.waiting import last_lines, read_log_tail
 from formation.core.errors import FormationError
 from formation.core.model.copies import RESTORING
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_fetching, reports_refused_mount
-from formation.core.own_names import own_name
+from formation.core.own_names import own_name, with_noun
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.units import MIB, format_duration, format_size
 
@@ -147,8 +147,8 @@ class Waiter:
                     self._report("warning", service, line)
             if spec.is_app_vm and (rest := self._session.text_about(spec, vm.record.status.rest)):
                 self._report("warning", service, f"{rest}; to restart all services: formation vm restart {spec.name}")
-            role = "the stand-in " if spec.stands_in_for else ""
-            self._report("done", service, f"{role}{own_name(spec.name)} runs on {vm.node}", since_s=started_s)
+            title = with_noun("stand-in", spec.name) if spec.stands_in_for else own_name(spec.name)
+            self._report("done", service, f"{title} runs on {vm.node}", since_s=started_s)
 
     def _settled(self, spec: VmSpec, port_wait_s: float, *, is_patient: bool) -> Generator[str, None, ObservedVm]:
         """Wait until a VM has completed, is on standby, or has been up for a moment and serves or has had time to."""

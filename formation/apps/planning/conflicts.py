@@ -10,7 +10,7 @@ from formation.apps.planning.origins import origins_of_services
 from formation.apps.planning.steps import Problem, Target
 from formation.core.app import Outcome, ServiceRelease
 from formation.core.model.vm_networks import DEFAULT_NETWORK
-from formation.core.own_names import own_name, own_volume
+from formation.core.own_names import own_name, own_volume, with_noun
 from formation.core.spec import PortMap, VmSpec
 from formation.core.spec.definition import replicas_of
 from formation.releases import Capability
@@ -43,7 +43,7 @@ def _names(service: ServiceRelease, observed: Observed) -> Iterator[Problem]:
         if names & {vm.spec.name, target_of(vm.spec)}:
             whose = f"belongs to the app {vm.spec.app.app}" if vm.spec.app else "is not part of this app"
             yield Problem(
-                f"service {service.name} needs the name of the VM {vm.spec.name}, which {whose}",
+                f"service {service.name} needs the name of {with_noun('VM', vm.spec.name)}, which {whose}",
                 f"{_RENAME}, or rename that VM: formation vm rename {vm.spec.name} NEW_NAME",
             )
             return

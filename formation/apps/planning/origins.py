@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
-from formation.apps.planning.contents import services_of
+from formation.apps.planning.contents import services_of, volumes_of
 from formation.backup.folders.choice import path_of
 from formation.compose.names import anonymous_volume_name
 from formation.core.app import AppRecord, ServiceRelease, is_clone, volume_paths
-from formation.core.model.workload.clone import clone_volume_name
+from formation.core.model.workload.clone import clone_volume_name, drill_name, rehearsal_name
 from formation.core.model.workload.docker_names import ProjectNames
 from formation.core.own_names import Origins, ending_in_clones, is_generated_volume, own_volume, with_own_names
 from formation.core.share import is_folder, is_folder_name
@@ -87,6 +88,21 @@ def text_about(
         vms=vm_names,
         volumes={name: own_volume(name, origins) for name in named if name in volume_names},
         folders={name: origins.get(name, "a host folder") for name in named if name in share_names},
+    )
+
+
+def text_about_app(text: str, app: AppRecord, read_origins: Callable[[], Origins] | None = None) -> str:
+    """Apply `with_own_names` to a finished text about an app, or about the clone of its drill or rehearsal."""
+    if "-" not in text:
+        return text
+    specs = [service.spec for service in services_of(app.releases)]
+    clones = (drill_name(app.name), rehearsal_name(app.name)) if "--" in text else ()
+    return text_about(
+        text,
+        specs,
+        read_origins or partial(origins_of_app, app),
+        vms=[*clones, *(clone + spec.name.removeprefix(app.name) for clone in clones for spec in specs)],
+        volumes=[clone_volume_name(clone, name) for clone in clones for name in volumes_of(specs)],
     )
 
 

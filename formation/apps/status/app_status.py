@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Any, TypedDict
 
 import msgspec
@@ -18,7 +17,7 @@ from formation.apps.backups.releases import services_of
 from formation.apps.clones.record import CloneStatus, clone_status
 from formation.apps.engine.heartbeat import resume_command
 from formation.apps.engine.records import get_app, get_workflow, list_apps
-from formation.apps.planning.origins import origins_of_app, text_about
+from formation.apps.planning.origins import text_about_app
 from formation.client.vms.condition import (
     STARTING_PHASES,
     app_of,
@@ -186,7 +185,7 @@ def app_status(api: Client, owner: str, name: str) -> AppStatus:
     urls = [dataclasses.asdict(each) for each in app_urls(api, owner, vms)]
     specs = [service.spec for service in services_of(record.releases)]
     updates = get_workflow(api, owner, update_name(name))
-    last_update = None if updates is None else last_result(updates)
+    last_update = None if updates is None else last_result(updates, record)
     return {
         **summarise(record, vms, resume=resume, clone=clone_status(api, record)),
         "urls": urls,
@@ -272,7 +271,7 @@ def app_history(record: AppRecord, *, resume: str = "") -> list[ReleaseStatus]:
         services = {service.name: service for service in release.services}
         is_interrupted = bool(resume) and release.outcome is Outcome.APPLYING
         # An older client has recorded it with stored names.
-        reason = text_about(release.reason, [each.spec for each in release.services], partial(origins_of_app, record))
+        reason = text_about_app(release.reason, record)
         history.append(
             {
                 "number": release.number,

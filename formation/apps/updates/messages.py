@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import dataclasses
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from formation.apps.planning.origins import text_about_app
 from formation.apps.updates.machine import is_final
 from formation.client.copies.lookup import time_text
 from formation.core.units import format_names
 from formation.core.workflows.update_history import Ending, Result, Stage, read_history
 
 if TYPE_CHECKING:
+    from formation.core.app import AppRecord
     from formation.core.model.workload.workflow import Workflow
 
 _NAMED_COUNT_MAX = 3
@@ -43,12 +46,17 @@ class Message:
     is_failure: bool
 
 
-def last_result(workflow: Workflow) -> Message | None:
+def last_result(workflow: Workflow, app: AppRecord) -> Message | None:
     """Return the last result of an app's updates, if there is one."""
     history = read_history(workflow)
     if (attempt := history.attempt) is not None and attempt.stage is Stage.WATCH:
-        return describe(workflow.app, replace(attempt.result, at_ms=attempt.since_ms))
-    return None if history.last is None else describe(workflow.app, history.last)
+        message = describe(workflow.app, replace(attempt.result, at_ms=attempt.since_ms))
+    elif history.last is not None:
+        message = describe(workflow.app, history.last)
+    else:
+        return None
+    # An older node has recorded the cause with stored names.
+    return dataclasses.replace(message, text=text_about_app(message.text, app))
 
 
 def describe(app: str, result: Result) -> Message:

@@ -53,7 +53,7 @@ def update_status(session: AppSession, app: AppRecord) -> UpdateStatus:
     """Read the state. No registry is asked."""
     workflow = find_workflow(session)
     if workflow is None or (request := request_of(workflow)) is None:
-        return UpdateStatus(app=app.name, state="off", last=last_result(workflow) if workflow else None)
+        return UpdateStatus(app=app.name, state="off", last=last_result(workflow, app) if workflow else None)
     release = release_in_use(app.releases)
     tagged = {service.name for service, _ in tagged_services(session.api, release)}
     records = {(each.tag, each.running): each for each in read_tags(workflow).tags}
@@ -74,7 +74,7 @@ def update_status(session: AppSession, app: AppRecord) -> UpdateStatus:
         due_ms=workflow.due_ms,
         stage=attempt.stage.value if (attempt := read_history(workflow).attempt) else "",
         services=tuple(watched(each) for each in release.services if not (is_down or is_auxiliary(each.spec))),
-        last=last_result(workflow),
+        last=last_result(workflow, app),
     )
 
 

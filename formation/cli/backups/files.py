@@ -127,7 +127,8 @@ def import_backup(
     with open_user_file(path, hint=_SOURCE_HINT) as source, shown_progress(cli, f"verified and imported {what}") as on_progress:
         backups = backups_of(cli).import_file(source, name=name, key=secret, what=what, on_progress=on_progress)
     point = backups["points"][0]
-    text = f"Imported {backups['name']} as {backups['set_id']}: {format_size(point['size_bytes'])} on {holders_text(point)}"
+    size = format_size(point["size_bytes"])
+    text = f"Imported {own_name(backups['name'])} as {backups['set_id']}: {size} on {holders_text(point)}"
     cli.out.result(text, backups, SET_COLUMNS, name="set_id")
     try:
         image = cli.client.fetch(GET_IMAGE, point["image"])

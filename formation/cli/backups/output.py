@@ -13,7 +13,7 @@ from formation.cli.actions.vm_columns import since_text
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.client.copies.lookup import time_text
-from formation.core.own_names import own_name
+from formation.core.own_names import former_vm_title, own_name
 from formation.core.units import format_duration, format_size
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def point_text(backups: ShownBackups, point: ShownPoint) -> str:
 
 def set_text(backups: ShownBackups) -> str:
     """Name a set so that it is not mistaken for an existing VM of the same name."""
-    return own_name(backups["name"]) if backups["state"] == "active" else f"the {backups['state']} VM {backups['name']}"
+    return own_name(backups["name"]) if backups["state"] == "active" else former_vm_title(backups["name"], backups["state"])
 
 
 def _newest(backups: ShownBackups) -> ShownPoint | None:

@@ -15,7 +15,7 @@ from formation.client.vms.containers import app_vm_name
 from formation.core.errors import ConflictError, NotFoundError, QuorumError
 from formation.core.failover import HANDED_OVER
 from formation.core.model.workload.reasons import NO_TARGET_YET, reports_move_with_restart
-from formation.core.own_names import own_name
+from formation.core.own_names import own_name, own_volumes
 from formation.core.units import format_duration, format_names, parse_duration_s
 
 CORDON_EXAMPLES = ("formation cordon             accept no new VMs; existing ones stay",)
@@ -71,8 +71,7 @@ def drain_node(cli: Cli, timeout: Timeout = "10m") -> None:
         )
     warn_of_sole_backups(cli, hand_over_backups(cli, deadline_s=deadline_s))
     cli.out.remark(f"{name} is drained: {moved_count} moved.")
-    stored = (row for row in _volumes(cli) if row["node"] == name and row["state"] != "attached")
-    if volume_names := ", ".join(row["name"] for row in stored):
+    if volume_names := _volume_names(cli, [row for row in _volumes(cli) if row["node"] == name and row["state"] != "attached"]):
         cli.out.remark(f"Detached volumes stay here, and no VM can start with them until you uncordon: {volume_names}")
     cli.out.hint("To accept VMs again: formation uncordon")
 
@@ -99,7 +98,7 @@ def drain(cli: Cli, *, timeout_s: float) -> tuple[int, dict[str, str]]:
         )
     staying = {vm["spec"]["name"]: vm["stays"] for vm in vms if vm["stays"]}
     for label, why in staying.items():
-        cli.out.remark(f"{label} stays: {why}")
+        cli.out.remark(f"{own_name(label)} stays: {why}")
     progress.check_started(vms)
     return len(progress.moving - {vm["vm_id"] for vm in vms if vm["stays"]}), staying
 
@@ -177,15 +176,24 @@ def hand_over_backups(cli: Cli, *, deadline_s: float) -> list[SoleBackup]:
         for one in sole:
             if one["handover"] == "running" and one["set_id"] not in reported:
                 reported.add(one["set_id"])
-                cli.out.remark(f"the backups of {one['name']} are being copied to another node")
+                cli.out.remark(f"the backups of {own_name(one['name'])} are being copied to another node")
         time.sleep(_POLL_S)
 
 
 def warn_of_sole_backups(cli: Cli, sole: list[SoleBackup]) -> None:
     """Name the backups that are unavailable without this node."""
     if sole:
-        names = format_names(sorted(one["name"] for one in sole), count_max=_NAMED_COUNT_MAX)
+        names = format_names(sorted(own_name(one["name"]) for one in sole), count_max=_NAMED_COUNT_MAX)
         cli.out.warn(f"only this node holds backups of {names}. Their owners can save them with formation backup export")
+
+
+def _volume_names(cli: Cli, volumes: list[ShownVolume]) -> str:
+    from formation.apps.engine.origins import origins_of_volumes
+
+    names: dict[str, list[str]] = {}
+    for row in volumes:
+        names.setdefault(row["owner"], []).append(row["name"])
+    return ", ".join(own_volumes(each, origins_of_volumes(cli.client, owner, each)) for owner, each in names.items())
 
 
 def _volumes(cli: Cli) -> list[ShownVolume]:

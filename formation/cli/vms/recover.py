@@ -20,7 +20,7 @@ from formation.cli.vms.inspect import wait_until
 from formation.cli.vms.lifecycle import change_vm
 from formation.client.vms.condition import label_of
 from formation.core.errors import EXIT_PENDING, ConflictError, DeniedError, UsageError
-from formation.core.own_names import own_name, own_volume, own_volumes
+from formation.core.own_names import former_vm_title, own_name, own_volume, own_volumes
 from formation.core.units import format_duration, parse_duration_s
 
 if TYPE_CHECKING:
@@ -207,7 +207,7 @@ def _from_point(backups: ShownBackups, point: ShownPoint) -> str:
     age = format_duration(max(0, int(time.time()) - point["taken_ms"] // 1000))
     number, newest = point["number"], backups["points"][-1]["number"]
     if backups["state"] != "active":
-        return f"from point {number} of the {backups['state']} VM {backups['name']}, which is {age} old"
+        return f"from point {number} of {former_vm_title(backups['name'], backups['state'])}, which is {age} old"
     return f"from point {number}, which is {age} old" + (f" (the newest is {newest})" if newest != number else "")
 
 

@@ -206,7 +206,7 @@ def _change(cli: Cli, vm: ShownVm, event: Event, *, no_wait: bool, timeout: str)
     print_vm(cli, changed, f"{own_name(label_of(changed))} {'accepted' if no_wait else 'is updated'}")
     if no_wait:
         return EXIT_PENDING
-    if cli.out.is_for_people and (later := _deferred_text(changed)):
+    if cli.out.is_for_people and (later := _deferred_text(cli, changed)):
         cli.out.remark(later)
     return 0
 
@@ -225,10 +225,16 @@ def apply_change(cli: Cli, vm: ShownVm, event: Event, *, no_wait: bool, timeout:
     return await_restart(cli.client, vm["vm_id"], timeout_s=timeout_s) if is_restarted else changed
 
 
-def _deferred_text(vm: ShownVm) -> str:
+def _deferred_text(cli: Cli, vm: ShownVm) -> str:
+    from formation.apps.engine.origins import reported_text
+
     is_inherited = "app_vm" in vm and "rest" in vm["app_vm"]["status"]
     rest, name = vm["status"]["rest"], app_vm_name(vm) if is_inherited else label_of(vm)
     if not is_change_applied(vm):
         when = "when the VM resumes" if vm["phase"] == "paused" else "when the VM starts"
         return f"The change takes effect {when}."
-    return f"Deferred until the next start: {rest}. To apply now: formation vm restart {name}" if rest else ""
+    return (
+        f"Deferred until the next start: {reported_text(cli.client, vm, rest)}. To apply now: formation vm restart {name}"
+        if rest
+        else ""
+    )

@@ -6,6 +6,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict
 
+from formation.apps.engine.origins import origins_of_volumes
 from formation.apps.engine.urls import app_urls
 from formation.apps.status.app_status import app_vms
 from formation.cli.actions.progress import Progress
@@ -17,7 +18,7 @@ from formation.cli.vms.stranded_apps import AppRecovery
 from formation.client.apps.api import Apps
 from formation.client.stranded import Stranded, StrandedRecovery
 from formation.core.errors import EXIT_PENDING, FormationError, UsageError
-from formation.core.own_names import own_name
+from formation.core.own_names import Origins, own_name, own_volume, own_volumes
 from formation.core.units import format_duration
 
 _COLUMNS: tuple[Column[Row], ...] = (
@@ -46,14 +47,15 @@ def recover_all(cli: Cli, *, yes: bool, no_wait: bool, timeout_s: float) -> int:
     if not cli.out.is_for_people:
         _print(cli, items)
     failed = [item for item in items if item.problem]
+    origins = origins_of_volumes(cli.client, cli.signer().account_id, [item.name for item in failed if item.kind == "volume"])
     for item in failed:
-        cli.out.warn(f"{item.kind} {own_name(item.name)} is not back: {item.problem}")
+        cli.out.warn(f"{_title(item, origins)} is not back: {item.problem}")
         cli.out.remark(item.hint and f"Hint: {item.hint}")
     late = {} if no_wait else _wait(cli, recovery, items, timeout_s)
     if failed or late:
         raise FormationError(
             "not everything is back: "
-            + ", ".join([*(own_name(item.name) for item in failed), *(f"{own_name(n)} ({s})" for n, s in late.items())]),
+            + ", ".join([*(_name(item, origins) for item in failed), *(f"{own_name(n)} ({s})" for n, s in late.items())]),
             hint="see the cause with formation vm show VM or formation logs VM; retry one that has ended: formation start VM",
         )
     if no_wait:
@@ -65,6 +67,16 @@ def recover_all(cli: Cli, *, yes: bool, no_wait: bool, timeout_s: float) -> int:
             for each in app_urls(cli.client, owner, app_vms(cli.client, owner, app)):
                 cli.out.line(f"  {app} {each.service}  {each.url}" + (f"  ({each.remark})" if each.remark else ""))
     return 0
+
+
+def _name(item: Stranded, origins: Origins) -> str:
+    return own_volumes([item.name], origins) if item.kind == "volume" else own_name(item.name)
+
+
+def _title(item: Stranded, origins: Origins) -> str:
+    if item.kind == "volume":
+        return f"volume {own_volume(item.name, origins)}"
+    return f"vm {item.name}" if own_name(item.name) == item.name else own_name(item.name)
 
 
 def _wait(cli: Cli, recovery: StrandedRecovery, items: Sequence[Stranded], timeout_s: float) -> dict[str, str]:

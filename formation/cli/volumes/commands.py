@@ -179,8 +179,11 @@ def detach_volume(cli: Cli, name: VolumeName, no_wait: NoWait = False, timeout: 
         vm, label = await_change(cli.client, before.vm_id, timeout_s=timeout_s), before.record["vm"]
         rest = vm["status"].get("rest", "")
         if vm["phase"] in ("paused", "unknown") or (rest and not _is_released_soon(cli, volume)):
+            from formation.apps.engine.origins import reported_text
+
+            cause = reported_text(cli.client, vm, rest) or f"the VM is {vm['phase']}"
             raise ConflictError(
-                f"{own_name(label)} has not released volume {volume.name}: {rest or 'the VM is ' + vm['phase']}",
+                f"{own_name(label)} has not released volume {volume.name}: {cause}",
                 hint=f"it is released when the VM next stops or restarts: formation vm restart {label}",
             )
     volume = volumes.wait_released(volume.id, timeout_s=timeout_s)

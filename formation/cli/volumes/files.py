@@ -20,6 +20,7 @@ from formation.cli.framework.output import Column
 from formation.cli.framework.termination import interrupted_by_termination
 from formation.cli.volumes.commands import group
 from formation.core.errors import ConflictError, InterruptedByUserError, NotFoundError, UsageError
+from formation.core.own_names import own_name
 from formation.core.units import format_count, format_names, format_size
 
 if TYPE_CHECKING:
@@ -85,9 +86,9 @@ def import_files(
 
         def may_stop(names: Sequence[str]) -> bool:
             progress.clear()
-            stopped[:] = names
-            refusal = UsageError(f"the import would stop {', '.join(names)} until it is complete", hint="confirm it: --yes")
-            if not yes and not is_confirmed(cli, f"Stop {', '.join(names)} for the import?", refusal=refusal):
+            stopped[:] = map(own_name, names)
+            refusal = UsageError(f"the import would stop {', '.join(stopped)} until it is complete", hint="confirm it: --yes")
+            if not yes and not is_confirmed(cli, f"Stop {', '.join(stopped)} for the import?", refusal=refusal):
                 raise _DeclinedError
             return True
 

@@ -25,6 +25,7 @@ from formation.core.errors import DecodeError, HostError, NotFoundError, UsageEr
 from formation.core.files.atomic_write import disk_errors
 from formation.core.model.workload.copied import DATA_DIRECTORY, TREE_DIRECTORY
 from formation.core.model.workload.guest import BoundMount
+from formation.core.own_names import is_generated_volume
 from formation.core.spec import ROOT_DISK, VmSpec
 from formation.core.spec.containers import mounted_volumes
 
@@ -164,6 +165,11 @@ class GuestFiles:
         if any(path.root != "/" or ".." in path.parts or "\0" in str(path) for path in self._mounts):
             raise DecodeError("a volume has an invalid path")
 
+    def _title(self, disk: str, *, noun: str = "") -> str:
+        """A point lacks the origins of its volumes, so a mount point stands for a generated name."""
+        paths = [self._volume_path or path for path, (name, _) in self._mounts.items() if name == disk]
+        return f"the volume at {min(paths)}" if paths and is_generated_volume(disk) else noun + disk
+
     def find(self, text: str, *, follows_link: bool = False) -> GuestFile:
         """Look up a path. Links are resolved inside the point; the last one only with `follows_link` or a final slash."""
         path, follows_link = _TOP / text.lstrip("/"), follows_link or text.endswith(("/", "/."))
@@ -278,9 +284,10 @@ class GuestFiles:
             files = FileSystem(fd, image.lost, fill=image.fill)
             if not files.replay():
                 if not image.lost:
-                    raise DecodeError(f"the journal of disk {disk} cannot be replayed")
+                    raise DecodeError(f"the journal of {self._title(disk, noun='disk ')} cannot be replayed")
                 self.warnings.append(
-                    f"the journal or superblock of {disk} is damaged, so the last changes to any file may be missing"
+                    f"the journal or superblock of {self._title(disk)} is damaged, "
+                    "so the last changes to any file may be missing"
                 )
             self._opened[disk] = files
         return self._opened[disk]

@@ -169,6 +169,6 @@ def _free_ports(publish: Sequence[PortMap], vms: Sequence[ShownVm], changes: lis
     ports = []
     for port in publish:
         if other := taken.get((port.transport, port.host_port)):
-            changes.append(f"guest port {port.guest_port} gets a free host port: {other} publishes {port.host_port}")
+            changes.append(f"guest port {port.guest_port} gets a free host port: {own_name(other)} publishes {port.host_port}")
         ports.append(replace(port, host_port=0) if other else port)
     return tuple(ports)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from formation.api.backups import ShownDrill
 from formation.apps.drills.results import shown_drills
 from formation.backup.target.drills import target_of
@@ -26,5 +28,7 @@ def list_drills(local: LocalNode, viewer: str) -> list[ShownDrill]:
     )
     rows = list[ShownDrill]()
     for workflow in shown:
-        rows += shown_drills(workflow, local.state.view.apps(), local.now_ms())
+        for row in shown_drills(workflow, local.state.view.apps(), local.now_ms()):
+            about_app = partial(local.text_about_app, workflow.owner, row["app"])
+            rows.append(row | {"text": about_app(row["text"]), "cause": about_app(row["cause"])})
     return sorted(rows, key=lambda row: (row["app"], row["target"]))

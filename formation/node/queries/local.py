@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from formation.apps.planning.origins import origins_of_app, text_about
+from formation.apps.planning.origins import origins_of_app, text_about, text_about_app
 from formation.core.clock import NS_PER_MS, NS_PER_S, Clock
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.ids import AccountId, NodeId, node_id_of, pick_by_name_or_prefix, public_key_of_account, public_key_of_node
@@ -102,6 +102,11 @@ class LocalNode:
         if not text or record.spec.app is None:
             return text
         return text_about(text, (record.spec, self.enclosing_vm(record).spec), lambda: self.origins(record.owner))
+
+    def text_about_app(self, owner: str, name: str, text: str) -> str:
+        """Put the owner's names into a text about an app that another node or an older version has written."""
+        app = self.state.view.app(owner, name) if name and text else None
+        return text if app is None else text_about_app(text, app, lambda: self.origins(owner))
 
     def node_name(self, node_id: str) -> str:
         """Return a node's advertised name, else its name in the manifest or invitation, else a prefix of its id."""

@@ -16,7 +16,7 @@ from formation.core.model.workload.reasons import (
     reports_kill_for_memory,
 )
 from formation.core.model.workload.runs import JobRun, RunOutcome, has_completed
-from formation.core.own_names import own_name
+from formation.core.own_names import own_name, with_noun
 from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.core.units import format_duration, format_names
 from formation.node.owner.problem import DELAY_S, Problem
@@ -108,7 +108,7 @@ def _job(vm: VmRecord, now_ms: int) -> Problem | None:
     if job is None or run is None or vm.spec.desired is not Desired.RUNNING:
         return None
     problem = Problem(
-        kind="job", text=f"the job {own_name(name)} failed: {run.result}", hint=f"formation job logs {name}", delay_s=0
+        kind="job", text=f"{with_noun('job', name)} failed: {run.result}", hint=f"formation job logs {name}", delay_s=0
     )
     if job.schedule:
         return problem

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import lru_cache
 
 from formation.apps.updates.messages import describe
@@ -36,7 +37,8 @@ def update_problems(local: LocalNode) -> Iterator[Problem]:
             continue
         history = _history_of(workflow)
         if history.last is not None:
-            yield from _result(workflow, app, history.last, now_ms)
+            for problem in _result(workflow, app, history.last, now_ms):
+                yield replace(problem, text=local.text_about_app(app.owner, app.name, problem.text))
         is_on = workflow.is_active and app.releases[-1].outcome is not Outcome.REMOVED
         for text, hint in _obstacles(workflow, history, now_ms) if is_on else ():
             subject = f"{app.owner}/{text.partition(': ')[0]}"

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import msgspec
 
 from formation.api.node import SET_CORDON, CordonState
 from formation.api.vms import EXPLAIN_PLACEMENT, PREVIEW_PLACEMENT, PlacementExplanation, PlacementPreview
+from formation.apps.planning.origins import text_about
 from formation.core.errors import DecodeError, UsageError
 from formation.core.event import VmRequested, parse_event
 from formation.core.ids import vm_id_of
@@ -100,13 +103,19 @@ class PlacementApi:
 
     def _explained(self, vm_id: str, owner: str, spec: VmSpec) -> PlacementPreview:
         decision, verdicts = self._why.explain(vm_id, owner, spec)
+        about_vm = partial(text_about, specs=(spec,), read_origins=partial(self._local.origins, owner))
         return {
             "vm_id": vm_id,
             "name": spec.name,
             "next_node": "" if decision.node_id is None else self._local.node_name(decision.node_id),
-            "next_why": decision.why,
+            "next_why": about_vm(decision.why),
             "nodes": [
-                {"node_id": each.node_id, "fits": each.fits, "why": each.why, "name": self._local.node_name(each.node_id)}
+                {
+                    "node_id": each.node_id,
+                    "fits": each.fits,
+                    "why": about_vm(each.why),
+                    "name": self._local.node_name(each.node_id),
+                }
                 for each in verdicts
             ],
         }

@@ -218,7 +218,8 @@ class DiskApi:
             is_allowed = origin.owner == permit.account_id
         if (volume := self._disk_sets.volume_in(located.id)) and intent.verb == REMOVE_VERB:
             raise ConflictError(
-                f"{located.id} is the named volume {volume.name}", hint=f"formation volume remove {volume.name}"
+                f"{located.id} is the named volume {self._local.own_volume(volume.name, volume.owner)}",
+                hint=f"formation volume remove {volume.name}",
             )
         if not is_allowed:
             raise DeniedError(

@@ -15,6 +15,7 @@ from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError, UnavailableError
 from formation.core.ids import NodeId
 from formation.core.model.workload.workflow import Workflow
+from formation.core.own_names import own_name
 from formation.core.workflows.journal import unpack
 from formation.node.features.workflows.reports import REPORT_COUNT_MAX, TEXT_LENGTH_MAX, ReportLog
 from formation.node.features.workflows.runner import WorkflowRunner
@@ -128,14 +129,14 @@ class WorkflowApi:
         if reports is not None and (verdict := reports.verdict) is not None:
             # A later command follows what is left.
             reports.verdict, reports.is_verdict_seen = None, True
-            return progress | {"state": "failed", "error": _failure(verdict)}
+            return progress | {"state": "failed", "error": self._failure(workflow, verdict)}
         if workflow is not None and is_due:
             error = (reports.stall if reports else None) or self._orphan_error(workflow)
-            return progress | {"state": "stalled", "error": _failure(error)} if error else progress
+            return progress | {"state": "stalled", "error": self._failure(workflow, error)} if error else progress
         has_concluded = workflow is not None and bool(workflow.result or workflow.is_active)
         if reports is not None and (has_concluded or reports.has_ended):
             if reports.error is not None:
-                return progress | {"state": "failed", "error": _failure(reports.error)}
+                return progress | {"state": "failed", "error": self._failure(workflow, reports.error)}
             return {**progress, "state": "done", "result": msgspec.to_builtins(reports.result)}
         if workflow is None or not has_concluded:
             return progress | {"state": "cancelled"}
@@ -143,6 +144,11 @@ class WorkflowApi:
         if conclusion.error_code:
             return progress | {"state": "failed", "error": recorded_failure(self._local, workflow, conclusion.error_code)}
         return {**progress, "state": "done", "result": conclusion.value}
+
+    def _failure(self, workflow: Workflow | None, error: FormationError) -> WorkflowFailure:
+        """An error may quote another node, which knows only the stored names."""
+        message = self._local.text_about_app(workflow.owner, workflow.app, error.message) if workflow else error.message
+        return {"code": error.code, "message": message, "hint": error.hint}
 
     def _is_outdated(self, reports: ReportLog, workflow: Workflow) -> bool:
         """Whether another node has taken over since, or a standing workflow is due again."""
@@ -152,17 +158,16 @@ class WorkflowApi:
     def _orphan_error(self, workflow: Workflow) -> FormationError | None:
         if self._runner.unchanged_s(workflow) < ORPHAN_S_MAX or self._runner.is_queued(workflow):
             return None
-        message = f"the {workflow.kind} of {workflow.app or 'a backup'} is unfinished, and no node can carry it out now"
+        message = (
+            f"the {workflow.kind} of {own_name(workflow.app) or 'a backup'} is unfinished, and no node can carry it out now"
+        )
         return UnavailableError(message, hint="it goes on once one of your nodes has a quorum: formation status")
 
 
 def recorded_failure(local: LocalNode, workflow: Workflow, code: str) -> WorkflowFailure:
     """Describe a failed change as well as a node can that was not its runner."""
-    app, message = local.state.view.app(workflow.owner, workflow.app), f"the {workflow.kind} of {workflow.app} failed"
+    app, message = local.state.view.app(workflow.owner, workflow.app), f"the {workflow.kind} of {own_name(workflow.app)} failed"
     if app is not None and (newest := app.releases[-1]).reason:
-        message += f"; release {newest.number} is recorded as {newest.outcome}: {newest.reason}"
+        reason = local.text_about_app(app.owner, app.name, newest.reason)
+        message += f"; release {newest.number} is recorded as {newest.outcome}: {reason}"
     return {"code": code, "message": message, "hint": f"see formation app show {workflow.app}, and run the command again"}
-
-
-def _failure(error: FormationError) -> WorkflowFailure:
-    return {"code": error.code, "message": error.message, "hint": error.hint}

@@ -11,7 +11,7 @@ from formation.apps.engine.turn import Conclusion
 from formation.core.app import is_clone
 from formation.core.errors import DecodeError
 from formation.core.model.workload.workflow import Purpose, Workflow, change_name
-from formation.core.own_names import own_name
+from formation.core.own_names import clone_title, own_name
 from formation.core.workflows.journal import unpack
 from formation.node.features.workflows.api import ORPHAN_S_MAX, recorded_failure
 from formation.node.features.workflows.runner import WorkflowRunner
@@ -25,7 +25,7 @@ from formation.state.service import Level
 _OF_CLONES = ("clone", "expiry")
 _REVOKED = {
     Purpose.UPDATE: ("{name} gets no updates", "check the settings with formation app updates {name}; --refresh resumes them"),
-    Purpose.EXPIRY: ("the clone {name} no longer expires", "formation down -p {name}, or formation app keep {name}"),
+    Purpose.EXPIRY: ("{clone} no longer expires", "formation down -p {name}, or formation app keep {name}"),
     Purpose.DRILL: ("the restore drills of {name} have stopped", "resume them: formation app drill --from {name}"),
 }
 
@@ -56,8 +56,10 @@ def unseen_failures(local: LocalNode, runner: WorkflowRunner) -> Iterator[Proble
             yield problem(text=failure["message"], hint=failure["hint"], is_shared=True, is_event=True, is_past=is_past)
         elif workflow.is_active and reports and reports.error and reports.turn == workflow.turn and not workflow.key:
             # A standing workflow was postponed. The error's other lines may quote a log.
-            cause = reports.error.message.partition("\n")[0]
-            yield problem(text=f"the {workflow.kind} of {workflow.app or 'a backup'} failed: {cause}", hint=reports.error.hint)
+            cause = local.text_about_app(workflow.owner, workflow.app, reports.error.message.partition("\n")[0])
+            yield problem(
+                text=f"the {workflow.kind} of {own_name(workflow.app) or 'a backup'} failed: {cause}", hint=reports.error.hint
+            )
 
 
 def _unseen_code(workflow: Workflow) -> str:
@@ -70,7 +72,8 @@ def _unseen_code(workflow: Workflow) -> str:
 def revoked_workflows(local: LocalNode) -> Iterator[Problem]:
     """Report the standing workflows that a former key has started. A thief may have, so the owner must look at each."""
     for each in (one for one in local.state.view.workflows() if one.is_revoked):
-        text, hint = (part.format(name=each.name.rpartition("/")[2]) for part in _REVOKED[each.purpose])
+        name = each.name.rpartition("/")[2]
+        text, hint = (part.format(name=name, clone=clone_title(name)) for part in _REVOKED[each.purpose])
         yield Problem(
             kind="workflow-revoked",
             subject=f"{each.owner}/{each.name}",

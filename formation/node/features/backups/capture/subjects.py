@@ -80,9 +80,12 @@ def _disk_names(spec: VmSpec) -> frozenset[str]:
 def detached_volume(local: LocalNode, copies: Copies, disk_sets: DiskSets, volume: VolumeRecord) -> Subject:
     """Describe a volume whose file is retained on this node."""
     if volume.taken_ms or volume.release is not None:
-        raise CaptureInterruptedError(f"volume {volume.name} is being attached or detached")
+        raise CaptureInterruptedError(f"volume {local.own_volume(volume.name, volume.owner)} is being attached or detached")
     if volume.node_id != local.node_id or (spec := last_user(local, volume)) is None:
-        raise ConflictError(f"volume {volume.name} is not an app's volume on this node", hint="formation volume list")
+        raise ConflictError(
+            f"volume {local.own_volume(volume.name, volume.owner)} is not an app's volume on this node",
+            hint="formation volume list",
+        )
 
     @asynccontextmanager
     async def capture(since: str) -> AsyncIterator[Capture]:

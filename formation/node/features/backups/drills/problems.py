@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 from formation.apps.drills.results import read_drills
@@ -33,7 +34,8 @@ def drill_problems(local: LocalNode, targets: BackupTargets) -> Iterator[Problem
         with suppress(NotFoundError):
             target = targets.get(workflow.owner, name)
             for app in filter(gets_drills, targets.apps_of(workflow.owner)):
-                yield from _problems_of(target, request, app, log.of(app), local.now_ms())
+                for problem in _problems_of(target, request, app, log.of(app), local.now_ms()):
+                    yield replace(problem, text=local.text_about_app(app.owner, app.name, problem.text))
 
 
 def _problems_of(

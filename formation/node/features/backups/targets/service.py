@@ -5,6 +5,7 @@ A target belongs to the node on which it was added, and its credentials never le
 
 from __future__ import annotations
 
+import dataclasses
 import shutil
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing, suppress
@@ -309,7 +310,8 @@ class BackupTargets:
             yield from target_problems(target, self._local.now_ms())
         for account in sorted({entry.target.account for entry in self._entries.values()}):
             for app in self.apps_of(account):
-                yield from backup_problems(self._targets_of(account), app, self._local.now_ms())
+                for problem in backup_problems(self._targets_of(account), app, self._local.now_ms()):
+                    yield dataclasses.replace(problem, text=self._local.text_about_app(account, app.name, problem.text))
 
     def _find_orphans(self) -> Iterator[Problem]:
         """Yield the targets that the cluster knows, but that no member serves."""

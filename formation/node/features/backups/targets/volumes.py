@@ -187,7 +187,7 @@ class Volumes:
                 hint="formation volume list",
             )
         try:
-            await self._send_point(saved)
+            await self._send_point(saved, owner=volume.owner)
         except NotFoundError as exc:
             # A point may be pruned during a long upload. The next one shares most of what was sent.
             raise CaptureInterruptedError(exc.message, hint=exc.hint) from exc
@@ -227,7 +227,7 @@ class Volumes:
         if saved is None:
             return None
         try:
-            await self._send_point(saved)
+            await self._send_point(saved, owner=volume.owner)
         except NotFoundError:
             if self._has_readable_file(volume):
                 return None
@@ -240,8 +240,8 @@ class Volumes:
             return None
         return SavedVolume.of(volume, backups, point)
 
-    async def _send_point(self, volume: SavedVolume) -> None:
-        report = partial(self.report, f"sending {volume.name} to")
+    async def _send_point(self, volume: SavedVolume, *, owner: str) -> None:
+        report = partial(self.report, f"sending {self.local.own_volume(volume.name, owner)} to")
         destination = _Destination(self.connection, self.packs, report, volume.size_bytes)
         missing = self.packs.missing(volume.root, BATCH_COUNT)
         async with self.copies.stores.pin(volume.set_id, volume.root):
