@@ -21,7 +21,7 @@ from formation.core.model.workload.clone import drill_name, original_of, rehears
 APP_VM_SUFFIX = "--vm"
 _GENERATED_VOLUME = re.compile(r"[a-z0-9-]+-[a-z2-7]{6}")
 # The owner's name includes the noun.
-_NOUNS = ("the app VM ", "the VM ", "app VM ", "VM ", "the clone ", "")
+_NOUNS = ("the VM ", "VM ", "the clone ", "")
 
 Origins = Mapping[str, str]
 """What the owner calls each volume and host folder, by its stored name."""
@@ -101,6 +101,7 @@ def with_own_names(text: str, *, vms: Iterable[str] = (), volumes: Origins, fold
         text = _replace(_replace(text, f"the shared directory {name}", origin), name, origin)
     prose, program, command = text.partition("formation ")
     for name in (each for each in vms if each in prose and own_name(each) != each):
+        prose = _replace(prose, f"app VM {name}", f"app VM of {own_name(name.removesuffix(APP_VM_SUFFIX))}")
         for noun in _NOUNS:
             prose = _replace(prose, noun + name, own_name(name))
     return prose + program + command

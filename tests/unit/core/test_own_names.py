@@ -95,7 +95,8 @@ def test_a_noun_comes_only_before_a_chosen_name():
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("web is not the app VM shop--vm", "web is not shop's VM"),
+        ("web is not the app VM shop--vm", "web is not the app VM of shop"),
+        ("the account has no app VM shop--vm", "the account has no app VM of shop"),
         ("the VM shop--vm publishes it", "shop's VM publishes it"),
         ("cannot remove the clone shop--drill", "cannot remove the clone of shop"),
         ("the VM web has ended", "the VM web has ended"),
