@@ -27,7 +27,7 @@ from formation.apps.planning.observed import ObservedVm, service_of
 from formation.apps.planning.release import request_for
 from formation.apps.planning.steps import Plan, ServicePlan, Step
 from formation.client.polling import POLL_INTERVAL_S, poll
-from formation.client.vm_request import desire_of
+from formation.client.vm_request import desire_of, nodes_older_than
 from formation.client.vms.updates import redefine
 from formation.client.volumes import RELEASE_TIMEOUT_S
 from formation.core.app import Outcome
@@ -39,9 +39,10 @@ from formation.core.model.copies import RESTORING
 from formation.core.model.ingress import publication_note
 from formation.core.model.vm_networks import Aliases, Association, Network, network_key
 from formation.core.model.workload.member import AppMember
-from formation.core.model.workload.trial import TRIAL_TIMEOUT_S_MAX
+from formation.core.model.workload.trial import TRIAL_TIMEOUT_S_MAX, TRIAL_TIMEOUT_S_OPEN
 from formation.core.own_names import own_name
-from formation.core.spec import Desired, VmPhase, definition_of
+from formation.core.spec import Desired, VmPhase, VmSpec, definition_of
+from formation.releases import Capability
 
 # A point can fail because its guest is just ending or restarting.
 POINT_ATTEMPT_COUNT = 3
@@ -109,6 +110,7 @@ class Deployer:
           SupersededError: another release was recorded.
           FormationError: a step was rejected, a backup failed, or the node is unreachable.
         """
+        self._waiter.failed.clear()
         self._poll()
         self._run([ServicePlan(name="", action=steps.Action.CHANGE, steps=plan.first)], is_serial=True)
         self._run(plan.services, is_serial=plan.is_serial)
@@ -142,6 +144,8 @@ class Deployer:
                 except FormationError as exc:
                     del running[name]
                     failures.append(exc)
+                    if not isinstance(exc, LateError):
+                        self._waiter.failed.add(name)
                     self.report("failed", name, exc.message.partition("\n")[0], since_s=started_s)
             if awaited:
                 self.report("waiting", "", ", ".join(awaited), since_s=started_s)
@@ -300,10 +304,15 @@ class Deployer:
     def _redefine(self, step: steps.RedefineVm) -> None:
         vm = self._vm(step.spec.name)
         session = self.session
-        trial_s = min(max(1, round(self._waiter.timeout_s(step.spec))), TRIAL_TIMEOUT_S_MAX) if step.has_trial else 0
+        trial_s = self._trial_timeout_s(step.spec) if step.has_trial else 0
         definition = definition_of(step.spec)
         redefine(session.api, session.signer, vm.record, definition, fresh_root=step.has_fresh_root, trial_timeout_s=trial_s)
         self._waiter.redefined.add(step.spec.name)
+
+    def _trial_timeout_s(self, spec: VmSpec) -> int:
+        if self.timeout_s is None and not nodes_older_than(Capability.OPEN_TRIALS.since, self.session.nodes()):
+            return TRIAL_TIMEOUT_S_OPEN
+        return min(max(1, round(self._waiter.timeout_s(spec))), TRIAL_TIMEOUT_S_MAX)
 
     def _is_being_released(self, volume: str) -> bool:
         return any(row["name"] == volume and row["state"] == "releasing" for row in self.session.volumes())

@@ -39,6 +39,7 @@ from formation.core.model.workload.docker_names import ProjectNames
 from formation.core.model.workload.runs import has_completed
 from formation.core.own_names import is_generated_volume, own_volume
 from formation.core.spec import VmPhase, VmRecord, VmSpec
+from formation.core.spec.progress import Load
 from formation.releases import Capability
 
 
@@ -148,6 +149,7 @@ class AppSession(Account):
 
 def _vm_of(row: ShownVm) -> ObservedVm:
     record = msgspec.convert({key: value for key, value in row.items() if key in VmRecord.__struct_fields__}, VmRecord)
+    use = row.get("use") or {}
     return ObservedVm(
         record=record,
         phase=VmPhase(row["phase"]),
@@ -157,6 +159,7 @@ def _vm_of(row: ShownVm) -> ObservedVm:
         has_points="copies" in row and row["copies"]["point_count"] > 0,
         is_on_trial=record.spec.trial is not None,
         has_completed=has_completed(record) and record.status.generation >= record.spec.generation,
+        load=Load(cpu_percent=use.get("cpu_percent", 0), data_bytes=sum(each["used_bytes"] for each in use.get("disks", ()))),
     )
 
 

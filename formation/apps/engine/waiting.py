@@ -5,36 +5,35 @@ from __future__ import annotations
 import math
 import re
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator, Sequence
 
 from formation.api.apps import GET_ROUTING
 from formation.api.restores import DataProgress
 from formation.apps.engine.kept_edits import unapplied_edits
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.session import AppSession
+from formation.apps.engine.start_watch import FAILING_S_MAX, StartWatch
+from formation.apps.engine.start_watch import STEADY_S as STEADY_S
 from formation.apps.planning.changes import definition_changes
+from formation.apps.planning.contents import dependency_names
 from formation.apps.planning.data_progress import STALL_S_MAX, progress_text, reported_progress
 from formation.apps.planning.observed import Observed, ObservedVm, service_of, target_of
 from formation.client.vms.ports import port_warnings
 from formation.client.vms.updates import reverted_log
 from formation.client.vms.waiting import last_lines, read_log_tail
+from formation.compose.graph import reachable
 from formation.core.errors import FormationError
 from formation.core.model.copies import RESTORING
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_fetching, reports_refused_mount
 from formation.core.own_names import own_name, with_noun
 from formation.core.spec import Desired, VmPhase, VmSpec
+from formation.core.spec.progress import START_TIMEOUT_S, ProgressMeter, start_timeout_s, works_for
 from formation.core.units import MIB, format_duration, format_size
 
-# An emulated guest boots in under a minute. The time starts again while an image keeps arriving.
-START_TIMEOUT_S = 300.0
 # A migration of a large database takes longer than any start.
 JOB_TIMEOUT_S = 3600.0
 # Without a health check, only time shows that a service does not end at once.
 SETTLE_S = 2.0
-# The same for one that has ended before and has no port. A service that ends at once is in a crash loop by then.
-STEADY_S = 10.0
-# Many services end until their database is up, and a guest restarts them after at most 30 s.
-FAILING_S_MAX = 45.0
 # A service may publish a port that it opens late or never, which is no reason to fail.
 PORT_WAIT_S = 60.0
 ROUTED_WAIT_S = 30.0
@@ -44,6 +43,8 @@ VERDICT_WAIT_S = 60.0
 SOURCE_WAIT_S_MAX = 30 * 86_400.0
 _LOG_TIMEOUT_S = 20.0
 _WITH_GUEST = (VmPhase.BOOTING, VmPhase.RUNNING, VmPhase.PAUSED)
+_ON_THE_WAY = (VmPhase.FETCHING, VmPhase.ATTACHING, VmPhase.BOOTING)
+_ENDED = (Reason.SERVICE_ENDED, Reason.CRASH_LOOP)
 _POWER_DOWN = re.compile(r"\[ *[0-9.]+\] reboot: Power down")
 
 Wait = Iterator[str]
@@ -57,6 +58,24 @@ class LateError(ServiceError):
     """A service or job has run out of time, but its node keeps trying."""
 
 
+class _Limit:
+    """The part of one wait that counts against its time limit."""
+
+    def __init__(self) -> None:
+        self.started_s = self._polled_s = time.monotonic()
+        self._meter = ProgressMeter()
+        self._counted_s = 0.0
+
+    def advance(self, working: Iterable[ObservedVm], *, restarted_s: float) -> float:
+        """Return the time since `restarted_s` in which none of these VMs has made progress."""
+        now_s = time.monotonic()
+        elapsed_s, self._polled_s = now_s - self._polled_s, now_s
+        if not self._meter.advance({vm.record.vm_id: vm.load for vm in working}, elapsed_s):
+            self._counted_s += elapsed_s
+        self._counted_s = min(self._counted_s, now_s - restarted_s)
+        return self._counted_s
+
+
 class Waiter:
     """The waits of one deployment, and the VMs as of the last poll."""
 
@@ -67,8 +86,12 @@ class Waiter:
         """The VMs whose revert would be that of this deployment's definition."""
         self.stable_s = 0.0
         """How long a service must stay up, even if it is healthy."""
-        self._starting_s = 0.0
-        """When a VM was last seen on its way up. One that keeps ending may only be waiting for it."""
+        self.failed: set[str] = set()
+        """The services that the deployment has given up."""
+        self._awaited: set[str] = set()
+        self._logged: set[str] = set()
+        self._starting_s: dict[str, float] = {}
+        """When each VM was last seen on its way up. One that keeps ending may only be waiting for it."""
         self._fetched_s = -math.inf
         """When more of an image or a volume was last seen to have arrived. Other VMs may depend on the one that fetches it."""
         self._data: DataProgress | None = None
@@ -82,15 +105,43 @@ class Waiter:
         if self._transfers() - before:
             self._fetched_s = time.monotonic()
         self._note_data()
+        for name, vm in self.vms.items():
+            if self._is_getting_ready(vm):
+                self._starting_s[name] = time.monotonic()
+
+    def _is_getting_ready(self, vm: ObservedVm) -> bool:
+        """A database without a health check counts as started before it has read its files, so its work is the evidence."""
+        if vm.is_failing or vm.is_waiting or vm.spec.desired is not Desired.RUNNING:
+            return False
+        if vm.spec.name not in self._awaited:
+            # A database may be in another app, but never a clone's.
+            return vm.phase in _ON_THE_WAY and not (vm.spec.job or vm.spec.clone_of or self._is_clone())
+        return vm.load.is_busy and vm.spec.health is None and not vm.spec.is_app_vm
+
+    def _is_clone(self) -> bool:
+        return any(vm.spec.clone_of for vm in self._members())
+
+    def _members(self) -> list[ObservedVm]:
+        return Observed(name=self._session.name, vms=self.vms).members()
+
+    def _needs_of(self, spec: VmSpec) -> set[str]:
+        """Return a VM's `target_of`, and those of its direct and indirect dependencies."""
+        return reachable([target_of(spec)], {target_of(vm.spec): dependency_names(vm.spec) for vm in self.vms.values()})
+
+    def _excused_at_s(self, spec: VmSpec) -> float:
+        """Return when something that a VM may need was last on its way. Its own dependents may be waiting for it."""
+        others = (vm.spec for name, vm in self.vms.items() if name in self._starting_s)
+        times_s = (self._starting_s[each.name] for each in others if target_of(spec) not in self._needs_of(each))
+        return max(self._lacked_data_s, self._fetched_s, *times_s)
 
     def _note_data(self) -> None:
-        now_s, members = time.monotonic(), Observed(name=self._session.name, vms=self.vms).members()
+        now_s, members = time.monotonic(), self._members()
         before, self._data = self._data, reported_progress(vm for vm in members if vm.phase in _WITH_GUEST)
         if self._data is None:
             return
         if before is None or before["done_bytes"] != self._data["done_bytes"]:
             self._data_moved_s = now_s
-        patience_s = STALL_S_MAX if any(vm.spec.clone_of for vm in members) else SOURCE_WAIT_S_MAX
+        patience_s = STALL_S_MAX if self._is_clone() else SOURCE_WAIT_S_MAX
         if not self._data["is_damaged"] and now_s - self._data_moved_s <= patience_s:
             self._lacked_data_s = now_s
 
@@ -100,24 +151,26 @@ class Waiter:
         images = (each.reason for each in statuses if reports_fetching(each.reason))
         return {*images, *(each.copy for each in statuses if each.copy.activity == RESTORING)}
 
-    def _waited_s(self, started_s: float) -> float:
-        """Return how much of a wait counts. A timeout that the user gave includes what is fetched before the boot."""
-        started_s = max(started_s, self._lacked_data_s)
-        return time.monotonic() - (max(started_s, self._fetched_s) if self._timeout_s is None else started_s)
+    def _waited_s(self, limit: _Limit, specs: Sequence[VmSpec]) -> float:
+        """Return how much of a wait for some VMs counts. A timeout that the user gave includes fetches and progress."""
+        if self._timeout_s is not None:
+            return limit.advance((), restarted_s=self._lacked_data_s)
+        working = (vm for vm in self.vms.values() if any(works_for(vm.spec, spec) for spec in specs))
+        return limit.advance(working, restarted_s=max(self._lacked_data_s, self._fetched_s))
 
     def timeout_s(self, spec: VmSpec) -> float:
-        """Return how long a VM may take to become healthy, or a job to finish."""
+        """Return how long a VM may take to become healthy, or a job to finish. By default, progress does not count."""
         if self._timeout_s is not None:
             return self._timeout_s
         if spec.job is not None:
             return START_TIMEOUT_S + (spec.job.timeout_s or JOB_TIMEOUT_S)
-        return START_TIMEOUT_S + (spec.health.start_period_s if spec.health else 0)
+        return start_timeout_s(spec)
 
     def ready(self, spec: VmSpec, *, must_serve: bool = False, is_needed: bool = False, is_patient: bool = False) -> Wait:
         """Wait until a VM runs with this definition, or a job has succeeded. The first options are those of `AwaitVm`.
 
         Args:
-          is_patient: a service that keeps ending gets its whole time, because no working version is kept waiting.
+          is_patient: no working version is kept waiting, so a service gets its whole time unless it always ends at once.
 
         Raises:
           ServiceError: it failed, was reverted, or took too long.
@@ -152,45 +205,61 @@ class Waiter:
 
     def _settled(self, spec: VmSpec, port_wait_s: float, *, is_patient: bool) -> Generator[str, None, ObservedVm]:
         """Wait until a VM has completed, is on standby, or has been up for a moment and serves or has had time to."""
-        started_s = up_s = well_s = serving_s = accepted_s = time.monotonic()
-        limit_s, is_broken = self.timeout_s(spec), False
+        limit, accepted_s = _Limit(), time.monotonic()
+        limit_s, watch = self.timeout_s(spec), StartWatch(spec, now_s=accepted_s)
+        settle_s = max(self.stable_s, SETTLE_S if spec.health is None and not spec.is_app_vm else 0.0)
         while True:
             now_s, vm = time.monotonic(), self._checked(spec)
-            # A restart is reported for a minute afterwards, so a service that answers again or stays up counts as recovered.
-            serving_s = serving_s if vm.is_current and vm.is_serving else now_s
-            has_recovered = vm.is_serving and (spec.health or spec.expose or spec.publish or now_s - serving_s >= STEADY_S)
-            is_failing = vm.is_current and vm.is_failing and not has_recovered
-            is_up = vm.is_current and vm.phase is VmPhase.RUNNING and not is_failing and spec.job is None
-            # A guest that boots again has not recovered yet. One that has never been healthy may only be slow, as in a trial.
-            is_slow = vm.phase is not VmPhase.RUNNING and parse_reason(vm.reason) in (Reason.STARTING, Reason.UNHEALTHY)
-            is_broken = (is_failing or is_broken) and not (is_up or is_slow or vm.is_waiting)
-            up_s, well_s = up_s if is_up else now_s, well_s if is_broken else now_s
-            settle_s = SETTLE_S if spec.health is None and not spec.is_app_vm else 0.0
-            is_steady = is_up and now_s - up_s >= max(self.stable_s, settle_s)
-            is_ready = is_steady and (vm.is_serving or now_s - up_s >= port_wait_s)
+            self._follow(vm, watch)
+            is_ready = watch.is_up and watch.up_s >= settle_s and (vm.is_serving or watch.up_s >= port_wait_s)
             if vm.phase is VmPhase.STANDBY or ((is_ready or vm.has_completed) and not vm.is_on_trial):
                 return vm
-            if not (is_broken or vm.is_serving or vm.is_waiting):
-                self._starting_s = now_s
-            excused_s = max(well_s, self._starting_s, self._lacked_data_s)
-            if is_failing and not (is_patient or vm.is_on_trial) and now_s - excused_s > FAILING_S_MAX:
-                raise self.failure(vm, f"does not stay up: {vm.reason}")
+            self._check_stays_up(vm, watch, is_patient=is_patient)
+            if not (watch.is_up or vm.is_on_trial or vm.load.is_busy or spec.job):
+                self._check_dependencies(spec)
             # At first, the status may still be about the previous settings.
             accepted_s = accepted_s if reports_refused_mount(vm.reason) else now_s
             if now_s - accepted_s > FAILING_S_MAX:
                 raise self.failure(vm, f"is {vm.reason}")
             # The node ends a trial by itself, and its verdict says more than a timeout.
             verdict_wait_s = VERDICT_WAIT_S if vm.is_on_trial else 0.0
-            if self._waited_s(started_s) > limit_s + verdict_wait_s:
+            # The work of a service that keeps starting again is no progress.
+            if self._waited_s(limit, [] if watch.is_broken else [spec]) > limit_s + verdict_wait_s:
                 what = "has not finished" if spec.job else "is not ready"
                 raise self.failure(vm, f"{what} after {format_duration(limit_s)}: {_state_of(vm)}", is_late=True)
             data = f"; its data: {progress_text(self._data)}" if self._data else ""
             yield f"{own_name(spec.name)} ({_state_of(vm)}{data})"
 
+    def _follow(self, vm: ObservedVm, watch: StartWatch) -> None:
+        """Record a poll, and show the log of a service that has ended for the first time. A revert shows it anyway."""
+        name, now_s = vm.spec.name, time.monotonic()
+        watch.note(vm, now_s=now_s)
+        self._awaited.add(name)
+        if not (watch.is_broken or vm.is_serving or vm.is_waiting or vm.is_standby):
+            self._starting_s[name] = now_s
+        if watch.is_failing and parse_reason(vm.reason) in _ENDED and not (vm.is_on_trial or name in self._logged):
+            self._logged.add(name)
+            lines = self._log_tail(vm)
+            self._report("note", service_of(vm.spec), f"{vm.reason}; its log ends with:" if lines else vm.reason)
+            for line in lines:
+                self._report("output", service_of(vm.spec), line)
+
+    def _check_stays_up(self, vm: ObservedVm, watch: StartWatch, *, is_patient: bool) -> None:
+        if vm.is_on_trial or not watch.is_failing:
+            return
+        if watch.has_given_up(excused_at_s=self._excused_at_s(vm.spec), is_patient=is_patient, is_busy=vm.load.is_busy):
+            raise self.failure(vm, f"does not stay up: {vm.reason}")
+
+    def _check_dependencies(self, spec: VmSpec) -> None:
+        for vm in self._members() if self.failed else ():
+            if service_of(vm.spec) in self.failed and target_of(vm.spec) in self._needs_of(spec):
+                raise ServiceError(f"service {service_of(spec)} is not ready, and {service_of(vm.spec)} has failed")
+
     def replicas(self, spec: VmSpec, *, is_patient: bool) -> Wait:
         """Wait until the minimum number of replicas run. A standby replica replaces one that fails."""
         assert spec.scaling is not None
-        started_s, count = time.monotonic(), spec.scaling.replicas_min
+        limit, count = _Limit(), spec.scaling.replicas_min
+        watches: dict[str, StartWatch] = {}
         while True:
             vms = [vm for vm in self.vms.values() if vm.spec.scaling and target_of(vm.spec) == target_of(spec)]
             vms = [vm for vm in vms if vm.spec.replica <= spec.scaling.replicas_max]
@@ -200,14 +269,20 @@ class Waiter:
                 break
             if failed and len(vms) - len(failed) < count:
                 raise self.failure(failed[0], f"failed: {failed[0].reason}")
-            if self._waited_s(started_s) > self.timeout_s(spec):
+            for vm in vms:
+                watch = watches.setdefault(vm.spec.name, StartWatch(vm.spec, now_s=time.monotonic()))
+                self._follow(vm, watch)
+                if watch.is_looping:
+                    self._check_stays_up(vm, watch, is_patient=is_patient)
+            is_broken = any(watch.is_broken for watch in watches.values())
+            if self._waited_s(limit, [] if is_broken else [vm.spec for vm in vms]) > self.timeout_s(spec):
                 late = next((vm for vm in vms if vm not in running), None) or self._checked(spec)
                 raise self.failure(late, f"is not ready in time: {_state_of(late)}", is_late=True)
             yield f"{count} replicas of {target_of(spec)} ({len(running)} run)"
         for vm in running:
             if not vm.is_serving or vm.is_failing:
                 yield from self.ready(vm.spec, is_patient=is_patient)
-        self._report("done", service_of(spec), f"{len(running)} of {len(vms)} replicas run", since_s=started_s)
+        self._report("done", service_of(spec), f"{len(running)} of {len(vms)} replicas run", since_s=limit.started_s)
 
     def stopped(self, name: str, *, is_restart_enough: bool = False) -> Wait:
         """Wait until a VM is off. If it takes too long or its node is unreachable, only warn: its node stops it later."""

@@ -15,6 +15,7 @@ from formation.core.model.workload.docker_names import ProjectNames
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.own_names import Origins
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec
+from formation.core.spec.progress import Load
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,6 +34,7 @@ class ObservedVm:
     """It has backups, which it may have without copies."""
     has_completed: bool = False
     """Its service has ended with status 0 under the current definition."""
+    load: Load = field(default_factory=Load, compare=False)
 
     @property
     def spec(self) -> VmSpec:

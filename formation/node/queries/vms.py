@@ -21,7 +21,6 @@ from formation.core.model.copies import CopySummary
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_arrival
 from formation.core.model.workload.runs import upcoming_tick
 from formation.core.model.workload.sleep import is_sleeping
-from formation.core.model.workload.use import VmUse
 from formation.core.spec import ROOT_DISK, Desired, VmPhase, VmRecord
 from formation.core.spec.architectures import images_of, running_architecture
 from formation.core.spec.containers import enclosing_vm_id, mounted_volumes
@@ -139,7 +138,7 @@ class VmViews:
         shown["service"] = self._service(record)
         has_data = mounted_volumes(record.spec) or (mirror_of(enclosing.spec) and written_host_paths([record.spec]))
         shown["copies"] = msgspec.to_builtins(self.copies(enclosing if has_data else record))
-        shown["use"] = msgspec.to_builtins(self._use(record, enclosing))
+        shown["use"] = msgspec.to_builtins(self.uses.with_volumes(record))
         shown["kernel"], shown["next_kernel"] = msgspec.to_builtins(self.uses.kernels_of(enclosing))
         shown["warnings"] = [{"text": one.text, "hint": one.hint} for one in self.full_disks(record)]
         if enclosing is not record:
@@ -150,13 +149,6 @@ class VmViews:
         shown["reason"] = self.local.text_about(record, shown["reason"])
         shown["stays"] = self.local.text_about(record, shown["stays"])
         return shown
-
-    def _use(self, record: VmRecord, enclosing: VmRecord) -> VmUse | None:
-        """A container's disks are the volumes that it mounts."""
-        use, names = self.uses.of(record), mounted_volumes(record.spec)
-        if not names or (whole := self.uses.of(enclosing)) is None:
-            return use
-        return msgspec.structs.replace(use or VmUse(), disks=tuple(disk for disk in whole.disks if disk.name in names))
 
     def show_as_vm(self, record: VmRecord) -> ShownVm:
         """Like `show`, but a container also has the settings, warnings and last move of its app VM."""

@@ -6,7 +6,8 @@ again after a restart of the node or a failover. A verdict is sent until it is f
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 
 import structlog
 import trio
@@ -15,8 +16,9 @@ from formation.core.errors import FormationError
 from formation.core.event import VmTrialEnded
 from formation.core.model.sharing import is_growth_rejected
 from formation.core.model.workload.reasons import Reason, parse_reason
-from formation.core.model.workload.trial import REASON_LENGTH_MAX, STABLE_S, Trial
+from formation.core.model.workload.trial import REASON_LENGTH_MAX, STABLE_S, TRIAL_TIMEOUT_S_OPEN, Trial
 from formation.core.spec import Desired, VmPhase, VmRecord
+from formation.core.spec.progress import Load, ProgressMeter, start_timeout_s, works_for
 from formation.core.units import format_duration
 from formation.pack.guest import BUSYBOX_PROGRAM, old_root_path
 from formation.state.change_feed import Level
@@ -44,19 +46,25 @@ class _Progress:
 
     trial: Trial
     waited_s: float = 0.0
+    meter: ProgressMeter = field(default_factory=ProgressMeter)
     stable_s: float = 0.0
     guest: BootedVm | None = None
     """The process to which `stable_s` refers."""
     booted_ms: int = 0
     failure: str = ""
 
+    @property
+    def is_open(self) -> bool:
+        """Whether only the time without progress counts."""
+        return self.trial.timeout_s == TRIAL_TIMEOUT_S_OPEN
+
 
 class Trials:
     """Follows each trial in a task of its own, so that no slow step can delay a revert."""
 
-    def __init__(self, context: LifecycleContext) -> None:
+    def __init__(self, context: LifecycleContext, *, load_of: Callable[[VmRecord], Load]) -> None:
         self._node_id, self._state, self._observer = context.node_id, context.state, context.observer
-        self._spawn = context.workers.spawn
+        self._spawn, self._load_of = context.workers.spawn, load_of
         self._following: set[str] = set()
 
     def follow(self, vm_id: str) -> None:
@@ -111,12 +119,19 @@ class Trials:
             progress.failure = failure
         elif vm is not None and self._is_serving(record, runtime.guest):
             progress.stable_s += POLL_INTERVAL_S
-        elif self._is_timed(runtime):
+        elif self._is_timed(runtime) and not (vm is not None and self._makes_progress(record, progress)):
             progress.waited_s += POLL_INTERVAL_S
-            if progress.waited_s >= progress.trial.timeout_s:
+            timeout_s = start_timeout_s(spec) if progress.is_open else progress.trial.timeout_s
+            if progress.waited_s >= timeout_s:
                 cause = (vm and vm.agent.problem) or runtime.backoff.error or (status.reason if is_reported else "")
-                late = f"it was not ready and healthy within {format_duration(progress.trial.timeout_s)}"
+                late = f"it was not ready and healthy within {format_duration(timeout_s)}"
                 progress.failure = f"{late}: {cause}" if cause else late
+
+    def _makes_progress(self, record: VmRecord, progress: _Progress) -> bool:
+        if not progress.is_open:
+            return False
+        working = (vm for vm in self._state.view.vms() if vm.owner == record.owner and works_for(vm.spec, record.spec))
+        return progress.meter.advance({vm.vm_id: self._load_of(vm) for vm in working}, POLL_INTERVAL_S)
 
     def _is_timed(self, runtime: RuntimeState) -> bool:
         """Whether the present delay counts against the new definition."""

@@ -98,7 +98,8 @@ class VmmService:
             await start_tasks(nursery, self.early_tasks)
             await nursery.start(context.hypervisor.run)
             await self.capacity.count_unused_disks()
-            with context.workers.open(nursery, Reconciler(context, steps=self.steps, trials=Trials(context))):
+            trials = Trials(context, load_of=self.uses.load_of)
+            with context.workers.open(nursery, Reconciler(context, steps=self.steps, trials=trials)):
                 context.leases.refresh()
                 await self.steps.supervisor.adopt_all()
                 if context.host_devices is not None:

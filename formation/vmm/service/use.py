@@ -21,6 +21,8 @@ from formation.core.ids import NodeId
 from formation.core.model.images.kernel import KernelBuild
 from formation.core.model.workload.use import DISK_COUNT_MAX, DiskFill, DiskLimit, VmUse
 from formation.core.spec import VmRecord
+from formation.core.spec.containers import enclosing_vm_id, mounted_volumes
+from formation.core.spec.progress import Load
 from formation.vmm.dependencies import State, Streams
 from formation.vmm.devices.kernels import GuestKernels
 from formation.vmm.disks.catalog import disks_of
@@ -89,6 +91,19 @@ class Uses:
         if record.placement.node_id == self.node_id:
             return self._own.get(record.vm_id)
         return self._reports.of(record.placement.node_id).vms.get(record.vm_id)
+
+    def with_volumes(self, record: VmRecord) -> VmUse | None:
+        """Like `of`, but a container's disks are the volumes that it mounts."""
+        use, names = self.of(record), mounted_volumes(record.spec)
+        enclosing = self.state.view.vm(enclosing_vm_id(record)) or record
+        if not names or (whole := self.of(enclosing)) is None:
+            return use
+        return msgspec.structs.replace(use or VmUse(), disks=tuple(disk for disk in whole.disks if disk.name in names))
+
+    def load_of(self, record: VmRecord) -> Load:
+        """Return the evidence of a service's progress."""
+        use = self.with_volumes(record) or VmUse()
+        return Load(cpu_percent=use.cpu_percent, data_bytes=sum(disk.used_bytes for disk in use.disks))
 
     def kernels_of(self, record: VmRecord) -> tuple[KernelBuild | None, KernelBuild | None]:
         """Return a guest's kernel, and the newer one that a restart would bring. Those of a local guest are never late."""

@@ -13,6 +13,8 @@ STABLE_S = 10.0
 # Enough for the first boot of a cloud image under emulation, and less than the 5 minutes for which commands wait.
 TRIAL_TIMEOUT_S_DEFAULT = 240
 TRIAL_TIMEOUT_S_MAX = 86_400
+# Stands for "no limit was given", in a form that older releases can store: the node then applies `core.spec.progress`.
+TRIAL_TIMEOUT_S_OPEN = TRIAL_TIMEOUT_S_MAX - 1
 REASON_LENGTH_MAX = 512
 
 TrialTimeout = Annotated[int, msgspec.Meta(ge=0, le=TRIAL_TIMEOUT_S_MAX)]

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 
 async def test_a_slow_image_is_awaited_and_a_stalled_one_is_not(user, autojump_clock, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(waiting, "START_TIMEOUT_S", 40.0)
+    monkeypatch.setattr("formation.core.spec.progress.START_TIMEOUT_S", 40.0)
     monkeypatch.setattr(waiting, "VERDICT_WAIT_S", 1.0)
     monkeypatch.setattr(provisioner, "FETCH_DEADLINE_S", 50.0)
     monkeypatch.setattr(provisioner, "FETCH_REPORT_INTERVAL_S", 10.0)

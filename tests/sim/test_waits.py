@@ -1,0 +1,162 @@
+"""How long commands wait, in virtual time. Services start at once unless a test says otherwise, so all time is our own."""
+
+import json
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from formation.core.errors import FormationError
+from formation.core.spec import progress
+from tests.sim.nodes import client
+from tests.sim.nodes.guest import HEALTH_PROGRAM, PORT
+from tests.sim.nodes.plan import APP
+from tests.sim.nodes.run import play_story
+
+pytestmark = pytest.mark.slow
+
+CHECKED = {"healthcheck": {"test": ["CMD", HEALTH_PROGRAM], "start_period": "1s"}}
+NEVER_S = "1000000"
+
+
+def service(name, *, needs=(), condition="service_started", **environment):
+    return {
+        "image": "example.org/service",
+        "expose": [PORT],
+        "restart": "always",
+        "depends_on": {each: {"condition": condition} for each in needs},
+        "environment": {"SERVICE": name, "VERSION": "0", "START_S": "0", **environment},
+    }
+
+
+class Owner:
+    """Runs commands, and keeps the duration and the reports of the last one."""
+
+    def __init__(self, world, user):
+        self.world, self._terminal = world, user._terminal
+        self.took_s, self.reports = 0.0, []
+
+    async def run(self, command):
+        started_s, self.reports = trio.current_time(), []
+
+        def on_progress(report):
+            self.reports.append((trio.current_time() - started_s, report))
+
+        try:
+            await self._terminal.run(lambda cloud: command(cloud.apps, on_progress), 0)
+        finally:
+            self.took_s = trio.current_time() - started_s
+
+    async def up(self, services, **options):
+        directory = self.world.folder / APP
+        (directory / "compose.yaml").write_text(json.dumps({"services": services, "volumes": {"data": {}}}))
+        await self.run(lambda apps, show: apps.apply(apps.plan(directory, environ={}), on_progress=show, **options))
+
+    @asynccontextmanager
+    async def busy(self, name):
+        """Let a service use a whole CPU."""
+
+        async def work():
+            while True:
+                await trio.sleep(1)
+                for process in self.world.processes():
+                    if process.model.service == name:
+                        process.cpu_s += 1
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(work)
+            yield
+            nursery.cancel_scope.cancel()
+
+
+@pytest.fixture
+def play(monkeypatch):
+    monkeypatch.setattr(client, "OVERSLEEP_SHARE", 0)
+
+    def run(story):
+        async def whole(world, user):
+            await world.found()
+            await story(Owner(world, user))
+
+        play_story(whole, node_count=1)
+
+    return run
+
+
+@pytest.fixture
+def short_limit(monkeypatch):
+    monkeypatch.setattr(progress, "START_TIMEOUT_S", 40.0)
+    monkeypatch.setattr(progress, "PROGRESS_S_MAX", 200.0)
+    monkeypatch.setattr("formation.apps.engine.deployer.POLL_INTERVAL_S", 2.0)
+
+
+@pytest.mark.parametrize("condition", ["service_healthy", "service_started"])
+def test_a_first_up_fails_soon_if_a_service_always_ends_at_once(condition, play):
+    """A dependent that waits for it is no reason to go on."""
+
+    async def story(me):
+        web = service("web", needs=["db"], condition=condition, WITHOUT_DB="unhealthy") | CHECKED
+        with pytest.raises(FormationError, match="db does not stay up: crash loop"):
+            await me.up({"db": service("db", DEFECT="exits") | CHECKED, "web": web})
+        assert me.took_s < 30
+        assert next(at_s for at_s, report in me.reports if report.kind == "note" and "status 1" in report.text) < 10
+
+    play(story)
+
+
+def test_a_service_may_end_until_a_slow_database_is_up(play):
+    async def story(me):
+        await me.up({"db": service("db", START_S="70") | CHECKED, "web": service("web", WITHOUT_DB="exits") | CHECKED})
+        assert me.took_s > 70
+
+    play(story)
+
+
+def test_a_crash_loop_is_excused_while_a_new_service_without_a_check_is_busy(play):
+    async def story(me):
+        async def work():
+            async with me.busy("db"):
+                await trio.sleep(60)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(work)
+            with pytest.raises(FormationError, match="web does not stay up"):
+                await me.up({"db": service("db"), "web": service("web", DEFECT="exits")})
+        assert 90 < me.took_s < 120
+
+    play(story)
+
+
+@pytest.mark.parametrize("worker", ["web", "db"])
+def test_a_migration_outlasts_the_start_limit_while_it_makes_progress(worker, play, short_limit):
+    """That holds for a first start, and for the node's trial of an update."""
+
+    async def story(me):
+        for version in "01":
+            web = service("web", needs=["db"], START_S="150", VERSION=version) | CHECKED | {"volumes": ["data:/data"]}
+            async with me.busy(worker):
+                await me.up({"db": service("db") | CHECKED, "web": web})
+            assert me.took_s > 150
+
+    play(story)
+
+
+@pytest.mark.parametrize(
+    ("worker", "options", "limit_s"), [("other", {}, 40), ("web", {}, 240), ("web", {"timeout_s": 30}, 30)]
+)
+def test_a_start_that_never_ends_has_a_limit(worker, options, limit_s, play, short_limit):
+    async def story(me):
+        def services(start_s):
+            web = service("web", START_S=start_s) | CHECKED | {"volumes": ["data:/data"]}
+            return {"other": service("other") | CHECKED, "web": web}
+
+        async with me.busy(worker):
+            with pytest.raises(FormationError, match="web is not ready after"):
+                await me.up(services(NEVER_S), **options)
+            assert limit_s < me.took_s < limit_s + 20
+            await me.up(services("0"))
+            with pytest.raises(FormationError, match=r"(?s)not ready and healthy within.*runs again"):
+                await me.up(services(NEVER_S), **options)
+            assert limit_s < me.took_s < limit_s + 30
+
+    play(story)
