@@ -139,9 +139,13 @@ def concluded(history: History, result: Result) -> History:
     is_rejected = result.is_blamed or is_suspect or result.ending is Ending.HELD
     if is_rejected or result.ending is Ending.UPDATED:
         rejections = [replace(each, is_latest=False) if each.image in result.digests else each for each in rejections]
+    if result.ending is Ending.UPDATED:
+        rejections = [each for each in rejections if result.digests.get(each.image) != each.digest]
     if is_rejected:
         rejections += [
-            Rejection(image=image, digest=digest if is_final(result) else "", is_shared=len(result.digests) > 1)
+            Rejection(
+                image=image, digest=digest if is_final(result) else "", is_shared=len(result.digests) > 1, ending=result.ending
+            )
             for image, digest in result.digests.items()
         ]
     kept = sorted((each for each in rejections if each.digest or each.is_latest), key=lambda each: each.is_latest)

@@ -121,6 +121,8 @@ class Rejection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Other images were updated with it."""
     is_latest: bool = True
     """The image has not been tried since."""
+    ending: Ending | None = None
+    """None: version 0.4.0 has written the record."""
 
 
 class History(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -83,6 +83,12 @@ def test_a_fault_that_returns_separates_the_images_and_rejects_none():
     assert (history.last.at_ms, history.retry_ms > at_ms) == (0, True)
 
 
+def test_a_rejection_keeps_its_ending_until_the_image_is_applied_after_all():
+    history = concluded(History(), Result(digests={"db": "1"}, ending=Ending.HELD))
+    assert [each.ending for each in history.rejections] == [Ending.HELD]
+    assert concluded(history, Result(digests={"db": "1"}, ending=Ending.UPDATED)).rejections == ()
+
+
 def test_an_image_that_keeps_failing_does_not_displace_the_record_of_another():
     history = failed(History(), {"db": "1"})
     for number in range(2 * REJECTION_COUNT_MAX):
