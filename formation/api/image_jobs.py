@@ -58,6 +58,9 @@ class ImageOnNode(TypedDict):
 class DescribedImage(ImageOnNode, ImageContents):
     """A stored image and its manifest."""
 
+    registry_digests: NotRequired[list[str]]
+    """The digests of the manifest and the indexes from which this node has imported it. Since 0.5.0."""
+
 
 class PulledImage(ImageOnNode):
     """The result of a pull; `cached` means that the node already had the image."""

@@ -12,6 +12,7 @@ from formation.apps.deploy.draft import ATTEMPT_COUNT_MAX
 from formation.apps.deploy.folders.plan import offer_folders
 from formation.apps.deploy.network.networks import prepare_networks
 from formation.apps.deploy.proposal import AppPlan, make_images, plan_again
+from formation.apps.deploy.rejected_images import RejectedImage, find_rejected_images
 from formation.apps.deploy.waves import Waves
 from formation.apps.engine.deployer import SupersededError
 from formation.apps.engine.placement import plan_with_placement
@@ -164,9 +165,10 @@ def made_ready(
 ) -> tuple[AppPlan, Observed]:
     """Make a plan's images, and wait for an unattended update. Return the plan that then applies, and the app.
 
-    Both can call for a revised plan, which then goes through the same steps.
+    Both can call for a revised plan or bring a rejected image. The plan then goes through the same steps again.
     """
     for _ in range(ATTEMPT_COUNT_MAX):
+        shown = shown if yes else shown.with_present_images()
         shown.check(can_confirm=yes)
         if not yes:
             _refuse(shown.questions)
@@ -183,7 +185,12 @@ def made_ready(
             return shown, observed
         is_updated = _was_updated_unattended(shown, observed)
         if not is_updated and observed.number == shown.observed.number:
-            return shown, observed
+            unasked = _unasked_rejections(session, shown, observed)
+            if yes or not unasked:
+                _warn_of_rejected_images(shown, unasked, report)
+                return shown, observed
+            shown = shown.with_rejected_images(unasked)
+            continue
         if not (is_updated and shown.can_plan_again):
             raise _superseded_error(shown.name, is_updated=is_updated)
         # The plan's tags are pinned to images that may no longer suit the data.
@@ -191,6 +198,22 @@ def made_ready(
         shown = dataclasses.replace(plan_again(shown), command=shown.command)
         waves = None
     raise AssertionError(f"the plan of {shown.name} was revised {ATTEMPT_COUNT_MAX} times")
+
+
+def _unasked_rejections(session: AppSession, shown: AppPlan, observed: Observed) -> list[RejectedImage]:
+    """Return the rejected images of which a plan did not know, because it was made before their pull or their rejection."""
+    if shown.files is not None and shown.files.request.is_rehearsal:
+        return []
+    asked = {(each.service, each.version.digest) for each in shown.rejected_images}
+    found = find_rejected_images(session, observed, shown.target.services, shown.sources.by_service if shown.sources else {})
+    return [each for each in found if (each.service, each.version.digest) not in asked]
+
+
+def _warn_of_rejected_images(shown: AppPlan, unasked: Collection[RejectedImage], report: Reporter) -> None:
+    for each in unasked:
+        report("warning", each.service, f"it gets {each.description}")
+    for service, description in shown.files.request.kept_images.items() if shown.files else ():
+        report("warning", service, f"it keeps its image, because the new one is {description}")
 
 
 def _report_revision(report: Reporter, *, shown: AppPlan, revised: AppPlan) -> None:

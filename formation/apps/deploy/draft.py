@@ -215,6 +215,7 @@ def _find_images(inputs: Inputs, attempt: Attempt, app: AppDefinition, observed:
         build=request.build,
         pull=request.pull,
         keeps_images=request.is_files_only,
+        kept=request.kept_images,
         earlier=attempt.earlier,
         local_images=request.local_images,
     )

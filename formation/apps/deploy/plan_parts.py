@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
 
 from formation.apps.access.plan import AccessPlan
 from formation.apps.deploy.data.request import Request
@@ -58,6 +58,11 @@ class PlannedFiles:
     """Those of `questions` that are asked again once the images are known."""
     fallback: Fallback | None
     """None: nothing in the plan is optional."""
+
+    def with_options(self, change: Callable[[Request], Request]) -> PlannedFiles:
+        """Change the request, and that of the fallback."""
+        fallback = self.fallback and replace(self.fallback, request=change(self.fallback.request))
+        return replace(self, request=change(self.request), fallback=fallback)
 
 
 def loss_questions(plan: Plan, observed: Observed) -> tuple[str, ...]:

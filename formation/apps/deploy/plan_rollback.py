@@ -9,6 +9,7 @@ from formation.apps.deploy.data.orphans import orphan_questions
 from formation.apps.deploy.network.ports import port_notes
 from formation.apps.deploy.plan_parts import PlannedRelease, loss_questions
 from formation.apps.deploy.proposal import AppPlan
+from formation.apps.deploy.rejected_images import find_rejected_images
 from formation.apps.engine.placement import plan_with_placement
 from formation.apps.engine.releases import running_rollback
 from formation.apps.engine.session import AppSession
@@ -25,7 +26,7 @@ def plan_rollback(session: AppSession, number: int | None) -> AppPlan:
     notes += port_notes(session, target, observed, placement)
     access = plan_access(session, needs_of_release(target.services), observed, placement, may_grant=False)
     plan = dataclasses.replace(plan, notes=(*plan.notes, *notes), problems=(*plan.problems, *access.problems))
-    return AppPlan(
+    shown = AppPlan(
         name=session.name,
         questions=(*loss_questions(plan, observed), *orphan_questions(session, target, observed)),
         rollback_of=release.number,
@@ -33,3 +34,4 @@ def plan_rollback(session: AppSession, number: int | None) -> AppPlan:
             observed=observed, target=target, plan=plan, placement=placement, origin=observed.releases[-1].origin
         ),
     )
+    return shown.with_rejected_images(find_rejected_images(session, observed, target.services, {}))

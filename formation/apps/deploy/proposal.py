@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from formation.apps.access.plan import AccessPlan
     from formation.apps.deploy.folders.plan import FolderPlan
     from formation.apps.deploy.network.networks import NetworkPlan
+    from formation.apps.deploy.rejected_images import RejectedImage
     from formation.apps.deploy.sources import Sources, WhilePulling
     from formation.apps.updates.control import PolicyPlan
     from formation.compose.definition import AppDefinition
@@ -63,6 +64,8 @@ class AppPlan:
     """What may be a mistake, but is usual in scripts. The CLI asks about it only on a terminal."""
     outside_paths: tuple[Path, ...] = ()
     """What the app would first get from outside its project. That too is asked about only on a terminal."""
+    rejected_images: tuple[RejectedImage, ...] = field(default=(), repr=False)
+    """The images that the app's updates have rejected. Each has one of the `questions`, until that is answered."""
     rollback_of: int = 0
     command: str = ""
     """The command that makes this plan again, which is shown if the release is interrupted. Only its paths are private."""
@@ -132,11 +135,41 @@ class AppPlan:
         # `observed` stays, so that a release which someone else has made meanwhile is still noticed.
         return replace(self, command=shown.command, release=replace(self.release, observed=shown.observed))
 
+    def with_rejected_images(self, found: Collection[RejectedImage]) -> AppPlan:
+        """Return the plan with a question about each of these images."""
+        questions = (*self.questions, *(each.question for each in found))
+        return replace(self, questions=questions, rejected_images=(*self.rejected_images, *found))
+
+    def with_present_images(self) -> AppPlan:
+        """Return the plan in which the services of `avoidable_images` keep what they run."""
+        if not self.avoidable_images:
+            return self
+        assert self.files is not None
+        assert self.file_planner is not None
+        kept = {**self.files.request.kept_images, **{each.service: each.description for each in self.avoidable_images}}
+        files = self.files.with_options(lambda request: replace(request, kept_images=kept))
+        revised = self.file_planner.plan(files.request, files.sources).with_fallback(files.fallback)
+        return revised.without_questions(set(files.questions) - set(self.questions)).in_place_of(self)
+
+    def for_rehearsal(self) -> AppPlan:
+        """Return the plan to rehearse, which has no questions about rejected images."""
+        files = self.files and self.files.with_options(lambda request: replace(request, is_rehearsal=True))
+        return replace(self, files=files).without_questions([each.question for each in self.rejected_images])
+
     def unconfirmed(self) -> AppPlan:
         """Return the plan that applies if nobody can answer this one's questions. It may still have some."""
-        if not (self.has_fallback and self.questions):
-            return self
-        return plan_fallback(self).in_place_of(self)
+        plan = self.with_present_images()
+        if not (plan.has_fallback and plan.questions):
+            return plan
+        return plan_fallback(plan).in_place_of(plan)
+
+    @property
+    def avoidable_images(self) -> tuple[RejectedImage, ...]:
+        """The rejected images that are not confirmed yet, and without which the app can be deployed too."""
+        if self.files is None or not self.can_plan_again or self.files.request.is_move:
+            return ()
+        unconfirmed = (each for each in self.rejected_images if each.question in self.questions)
+        return tuple(each for each in unconfirmed if each.is_avoidable and each.service not in self.files.request.kept_images)
 
     @property
     def has_fallback(self) -> bool:
@@ -188,8 +221,9 @@ class AppPlan:
         notes = [*self.plan.notes, *details.image_notes(), *self.cautions]
         unasked: tuple[str, ...] = ()
         if not can_confirm:
-            notes += [f"{each}, but only if you confirm it" for each in self._optional_questions]
-            unasked = (*self._optional_questions, *self._missing_networks)
+            optional = (*self._optional_questions, *(each.question for each in self.avoidable_images))
+            notes += [f"{each}, but only if you confirm it" for each in optional]
+            unasked = (*optional, *self._missing_networks)
         problems = [{"message": each.message, "hint": each.hint} for each in self._problems(can_confirm=can_confirm)]
         # The keys are also the columns of `-o csv`, so new ones go last.
         return {

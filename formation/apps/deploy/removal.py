@@ -20,6 +20,7 @@ from formation.apps.planning.origins import describe_loss
 from formation.apps.planning.planner import plan_removal
 from formation.apps.planning.targets import deletable_volumes
 from formation.apps.updates.control import forget_logins
+from formation.apps.updates.rejections import forget_rejections
 from formation.core.errors import UsageError
 from formation.core.event.apps import AppRemoved
 from formation.core.model.workload.workflow import change_name
@@ -86,6 +87,7 @@ def remove(
     start_removal(session, report, removal_request(removal, timeout_s), removal.observed)
     if removal.forgets_history:
         forget_logins(session)
+        forget_rejections(session)
         forget_move(session)
         forget_names(session, removal.observed)
     return removal

@@ -16,6 +16,7 @@ from formation.apps.deploy.network.trusted_ranges import private_rule_notes, tru
 from formation.apps.deploy.network.visitors import forwarding_vm_notes
 from formation.apps.deploy.plan_parts import Fallback, PlannedFiles, PlannedRelease, loss_questions
 from formation.apps.deploy.proposal import AppPlan, FilePlanner
+from formation.apps.deploy.rejected_images import find_rejected_images
 from formation.apps.engine.records import list_apps
 from formation.apps.engine.session import AppSession
 from formation.apps.planning import targets
@@ -42,12 +43,18 @@ def review_draft(inputs: Inputs, draft: Draft, planner: FilePlanner) -> AppPlan:
     identity = _check_identity(inputs, draft, plan)
     access = _plan_permissions(session, draft, identity)
     plan = replace(plan, problems=(*plan.problems, *access.problems))
-    questions = _collect_questions(session, draft, identity, access)
+    rejected = (
+        ()
+        if draft.request.is_rehearsal
+        else find_rejected_images(session, draft.observed, target.services, draft.sources.by_service)
+    )
+    questions = (*_collect_questions(session, draft, identity, access), *(each.question for each in rejected))
     return AppPlan(
         name=draft.app.name,
         questions=questions,
         may_be_other_project=bool(identity.questions),
         cautions=identity.cautions,
+        rejected_images=rejected,
         outside_paths=draft.storage.outside_paths,
         release=PlannedRelease(
             observed=draft.observed, target=target, plan=plan, placement=draft.placement, origin=inputs.origin

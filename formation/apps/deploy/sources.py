@@ -169,6 +169,7 @@ class Sources:
     """The sources of an app's services. Creating this object changes nothing.
 
     With `keeps_images`, a deployed service has the image that it runs, whatever its files say or has been pulled since.
+    `kept` names single services to which that applies.
     What the `earlier` sources of the same command have pulled or built is not made again.
     """
 
@@ -182,11 +183,12 @@ class Sources:
         build: bool,
         pull: Pull | None,
         keeps_images: bool = False,
+        kept: Collection[str] = (),
         earlier: Sources | None = None,
         local_images: Mapping[str, LocalImage] | None = None,
     ) -> None:
-        deployed = release_in_use(observed.releases).services if keeps_images and observed.releases else ()
-        self._kept = {service.name: service for service in deployed}
+        deployed = release_in_use(observed.releases).services if observed.releases else ()
+        self._kept = {service.name: service for service in deployed if keeps_images or service.name in kept}
         self._session, self._images, self._app, self._observed = session, images, app, observed
         self._described: dict[str, FoundImage | None] = {}
         self._made: dict[tuple[str, str], FoundImage] = dict(earlier._made) if earlier else {}

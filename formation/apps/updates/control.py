@@ -23,6 +23,7 @@ from formation.apps.engine.records import get_workflow
 from formation.apps.engine.session import AppSession
 from formation.apps.engine.workflows import await_update, cancel, follow, restriction_of, schedule
 from formation.apps.updates.outdated import tagged_services
+from formation.apps.updates.rejections import keep_rejections
 from formation.apps.updates.request import KIND, Asked, UpdateRequest
 from formation.client.backups.folders import state_folders
 from formation.client.images.login import find_login
@@ -129,6 +130,7 @@ def turn_off(session: AppSession, report: Reporter) -> None:
 
     await_update(session, report)
     if (workflow := find_workflow(session)) is not None and not workflow.is_ended:
+        keep_rejections(session)
         cancel(session, workflow)
         remove_clone(AppSession(session.api, lambda: session.signer, rehearsal_name(session.name)), report)
     forget_logins(session)

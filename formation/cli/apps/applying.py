@@ -80,7 +80,7 @@ def preview_plan(cli: Cli, plan: AppPlan, *, yes: bool = False) -> int:
 
 def rehearse_plan(cli: Cli, plan: AppPlan, *, yes: bool, timeout_s: float | None) -> int:
     """Print a plan, and try it on a sealed clone without applying it."""
-    preview_plan(cli, plan)
+    preview_plan(cli, plan.for_rehearsal())
     if not (yes or _may_read_outside(cli, plan)):
         return 1
     with live_progress(cli, plan.name, changes_app=False) as on_progress:
@@ -94,6 +94,8 @@ def apply_plan(
 ) -> int:
     """Show a plan, ask if it would lose something, apply it, and print the app's URLs."""
     can_confirm = yes or cli.is_interactive()
+    if rehearse:
+        plan = plan.for_rehearsal()
     if not can_confirm:
         plan = plan.unconfirmed()
     is_shown = plan.has_changes or plan.questions or plan.plan.problems
@@ -102,6 +104,8 @@ def apply_plan(
     plan.check(can_confirm=can_confirm)
     if not (yes or _may_read_outside(cli, plan)):
         return 1
+    if plan.avoidable_images and not yes:
+        plan = _choose_images(plan)
     if plan.asks_only_for_optional_access and not (yes or plan.cautions):
         if not typer.confirm(f"Allow this? Otherwise {plan.name} is deployed without it.", err=True):
             plan = plan.unconfirmed()
@@ -139,6 +143,14 @@ def apply_plan(
         if any(service.spec.volumes for service in apps_of(cli).history(done.name)[-1].services):
             print_key_warning(cli)
     return 0
+
+
+def _choose_images(plan: AppPlan) -> AppPlan:
+    """Ask separately about rejected images, so that declining them does not hold up the other changes."""
+    services = ", ".join(each.service for each in plan.avoidable_images)
+    if typer.confirm(f"Give {services} the rejected image? Otherwise only the other changes are deployed.", err=True):
+        return plan.without_questions([each.question for each in plan.avoidable_images])
+    return plan.with_present_images()
 
 
 def _may_read_outside(cli: Cli, plan: AppPlan) -> bool:

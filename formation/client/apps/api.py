@@ -216,6 +216,7 @@ class Apps:
         from formation.client.images.staged import StagedImages
 
         session = self._session(plan.name)
+        plan = plan.for_rehearsal() if rehearse else plan
         plan = plan if yes else plan.unconfirmed()
         fetched = {source.digest for source in plan.sources.by_service.values() if source.work} if plan.sources else set()
         if rehearse:
@@ -243,8 +244,8 @@ class Apps:
         """
         from formation.apps.deploy.apply_plan import rehearse_plan
 
-        session = self._session(plan.name)
-        rehearse_plan(session, plan.unconfirmed(), yes=False, is_dry_run=True, timeout_s=timeout_s, on_progress=on_progress)
+        session, plan = self._session(plan.name), plan.for_rehearsal().unconfirmed()
+        rehearse_plan(session, plan, yes=False, is_dry_run=True, timeout_s=timeout_s, on_progress=on_progress)
 
     def up(
         self,

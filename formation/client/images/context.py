@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from formation.core.errors import NotFoundError, UsageError
 from formation.core.files.ignore import DOCKER_IGNORE_FILE, IGNORE_FILE, IGNORE_SIZE_MAX_BYTES, IgnoreRules, parse_ignored
@@ -13,10 +14,14 @@ from formation.core.files.text_file import decode_text
 from formation.core.files.user_file import read_user_bytes
 from formation.core.units import MIB
 
+if TYPE_CHECKING:
+    from formation.compose.definition import Build
+
 DOCKERFILE_NAMES = ("Dockerfile", "dockerfile", "Containerfile")
 # Real ones have a few kilobytes.
 _BUILD_FILE_SIZE_MAX_BYTES = 4 * MIB
 _NAME_DIRECTIVE = re.compile(r"^[ \t]*NAME[ \t]", re.MULTILINE)
+_FROM = re.compile(r"""^[ \t]*FROM[\s\\]+(?:--\S+[\s\\]+)*["']?(?:oci:)?([^\s"']+)""", re.IGNORECASE | re.MULTILINE)
 _HERE_DOCUMENT = re.compile(r"^[ \t]*(?i:RUN|COPY|ADD)\b(?:.*\\\n)*?.*?(?<=[\s0-9])<<-?[\"']?(\w+)", re.MULTILINE)
 
 
@@ -51,6 +56,14 @@ def has_here_document(text: str) -> bool:
     """Whether a Dockerfile has an instruction like `RUN <<EOF`, with a line that ends it."""
     lines = {line.strip() for line in text.split("\n")}
     return any(found[1] in lines for found in _HERE_DOCUMENT.finditer(text))
+
+
+def base_references(build: Build) -> list[str]:
+    """Return what the FROM lines of a build name, without expanding variables. A remote context gives none."""
+    text = build.dockerfile_inline
+    if not text and isinstance(build.context, Path):
+        text = read_build_file(find_dockerfile(build.context, build.dockerfile))
+    return _FROM.findall(text)
 
 
 def find_dockerfile(context: Path, dockerfile: str) -> Path:

@@ -242,9 +242,10 @@ async def find_converted(
 
 
 async def registry_digests(reference: BaseReference, *, cache_dir: Path, architecture: Architecture = NATIVE) -> list[str]:
-    """Return the digests that lead to the image which a tag last named: its manifest's, and those of its indexes."""
+    """Return the digests that lead to the image which a reference last named: its manifest's, and those of its indexes."""
     images = ConvertedImages(cache_dir, architecture)
-    if (last := await trio.to_thread.run_sync(images.find_last, reference)) is None:
+    find = partial(images.find, Digest(reference.digest)) if reference.digest else partial(images.find_last, reference)
+    if (last := await trio.to_thread.run_sync(find)) is None:
         return []
     return [last.digest, *await trio.to_thread.run_sync(images.aliases, last.digest)]
 

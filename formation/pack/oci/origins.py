@@ -56,6 +56,10 @@ class ImageOrigins:
             if digests := known_as or await registry_digests(reference, cache_dir=self._cache_dir, architecture=architecture):
                 await trio.to_thread.run_sync(self._write, image, digests)
 
+    async def digests_of(self, image: str) -> list[str]:
+        """Return the digests that an image has in registries; none if this node has not imported it."""
+        return await trio.to_thread.run_sync(self._read, image)
+
     async def has_moved(self, reference: BaseReference, image: str, *, login: RegistryLogin | None = None) -> bool:
         """Return whether a tag now means something other than this image.
 
@@ -63,7 +67,7 @@ class ImageOrigins:
           NotFoundError: this node has not imported the image, or the registry gives no digest for the tag.
           UnavailableError: the registry is unreachable or busy.
         """
-        if not (known := await trio.to_thread.run_sync(self._read, image)):
+        if not (known := await self.digests_of(image)):
             raise NotFoundError("this node has no record of what the tag meant", hint="formation compose pull makes one")
         async with RegistryWorker(reference, self._mirrors, login=login) as registry:
             digest = await registry.resolve_tag(reference.tag or "latest")
@@ -93,7 +97,7 @@ class ImageOrigins:
                 manifests = [check_digest(entry.digest) if entry else digest]
                 with suppress(OSError):
                     await trio.to_thread.run_sync(self._write, record_of(digest), manifests)
-        known = await trio.to_thread.run_sync(self._read, image)
+        known = await self.digests_of(image)
         has_moved = {digest, *manifests}.isdisjoint(known) if known else None
         return ResolvedTag(digest=digest, manifest=Digest(manifests[0]), has_moved=has_moved)
 

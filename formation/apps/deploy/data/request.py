@@ -48,6 +48,10 @@ class Request:
     has_mirror: bool = False
     obstacles: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """Why services have turned out to need their own VMs."""
+    kept_images: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    """The services that keep the images that they run, each with a description of the rejected one that it would get."""
+    is_rehearsal: bool = False
+    """The plan is deployed only after a rehearsal, which takes the place of the questions about rejected images."""
     is_move: bool = False
     """The app is being moved from Docker."""
     local_images: Mapping[str, LocalImage] = dataclasses.field(default_factory=dict)

@@ -52,7 +52,13 @@ class ImageBuildApi:
     """Handlers for the build, import and export routes."""
 
     def __init__(
-        self, local: LocalNode, pack: PackService, submitter: IntentSubmitter, key: KeyPair, owners: OwnerSettings
+        self,
+        local: LocalNode,
+        pack: PackService,
+        submitter: IntentSubmitter,
+        key: KeyPair,
+        owners: OwnerSettings,
+        origins: ImageOrigins,
     ) -> None:
         self._owners = owners
         self._local = local
@@ -62,10 +68,7 @@ class ImageBuildApi:
         self._images = ImageQueries(local)
         self._contexts = ContextStore(local.settings.data_dir, pack.caches)
         self._builds = trio.CapacityLimiter(1)
-        settings = local.settings
-        self._origins = ImageOrigins(
-            settings.data_dir / "images" / "origins", cache_dir=settings.cache_dir, mirrors=settings.registry_mirrors
-        )
+        self._origins = origins
         # Each comparison starts a process.
         self._comparisons = trio.CapacityLimiter(2)
 

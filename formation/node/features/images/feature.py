@@ -20,6 +20,7 @@ from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.local import LocalNode
 from formation.node.submit import IntentSubmitter
 from formation.pack.kernel.store import KernelStore
+from formation.pack.oci.origins import ImageOrigins
 from formation.pack.service import PackService
 from formation.supervision import Service
 from formation.vmm.service import VmmService
@@ -40,9 +41,13 @@ def images_feature(
 ) -> Feature:
     """Declare the feature."""
     pack.set_needs(lambda digests: image_needs(local.state.view, local.node_id, digests))
+    settings = local.settings
+    origins = ImageOrigins(
+        settings.data_dir / "images" / "origins", cache_dir=settings.cache_dir, mirrors=settings.registry_mirrors
+    )
     work = (
-        *ImageApi(local, pack).routes(),
-        *ImageBuildApi(local, pack, submitter, key, owners).routes(),
+        *ImageApi(local, pack, origins).routes(),
+        *ImageBuildApi(local, pack, submitter, key, owners, origins).routes(),
         *KernelApi(local, vmm.kernels, kernel_store).routes(),
     )
     relay.serve_with(work)

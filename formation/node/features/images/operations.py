@@ -24,6 +24,7 @@ from formation.core.spec import ImageRecord
 from formation.node.http.route import ApiRoute, Job, RouteRequest, SendLine, job_route, json_route
 from formation.node.queries.images import ImageQueries, declared_by
 from formation.node.queries.local import LocalNode
+from formation.pack.oci.origins import ImageOrigins
 from formation.pack.pull.resolver import LocalImage, PullProgress
 from formation.pack.service import PackService
 from formation.pack.store.gc import RemovalResult
@@ -60,8 +61,9 @@ async def with_progress(send: SendLine[Line], work: Callable[[Callable[[Line], N
 class ImageApi:
     """Handlers for the image routes."""
 
-    def __init__(self, local: LocalNode, pack: PackService) -> None:
+    def __init__(self, local: LocalNode, pack: PackService, origins: ImageOrigins) -> None:
         self._local = local
+        self._origins = origins
         self._pack = pack
         self._images = ImageQueries(local)
 
@@ -99,7 +101,8 @@ class ImageApi:
         record = self._wanted(request)
 
         async def job(send: SendLine[ImageJob[jobs.DescribedImage]]) -> None:
-            await send({"result": {**self._about(record), **self._components(record)}})
+            digests = await self._origins.digests_of(record.digest)
+            await send({"result": {**self._about(record), **self._components(record), "registry_digests": digests}})
 
         return Job(job)
 

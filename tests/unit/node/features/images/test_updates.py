@@ -7,7 +7,10 @@ import msgspec
 import pytest
 import trio
 
+from formation.apps.deploy import rejected_images
+from formation.apps.updates.rejections import RejectedVersion
 from formation.core.crypto.ownership import sign_ownership
+from formation.core.errors import UsageError
 from formation.core.linux.architecture import NATIVE
 from formation.core.model.workload.copied_layer import layer_formfile
 from formation.node.owner.logins import stored_login
@@ -124,6 +127,41 @@ async def test_after_an_upgrade_a_pull_changes_an_image_only_if_its_tag_has_move
 
         publish_update(server)
         assert await me.call(apps.pull, app) != old
+
+
+@pytest.mark.deep("apps")
+async def test_a_rejected_version_is_recognised_however_it_is_pulled(tmp_path, serve, monkeypatch):  # noqa: F811
+    server, project = serve(), tmp_path / "shop"
+    project.mkdir()
+    tag = f"{server.host}/team/app:1"
+
+    async def up(image, **options):
+        (project / "compose.yaml").write_text(f"x-formation: {{vm: own}}\nservices: {{web: {{image: '{image}'}}}}")
+        plan = await me.call(apps.plan, project, stopped=["web"], **options)
+        await me.call(apps.apply, plan)
+        return len(plan.questions), (await me.call(apps.history, "shop"))[-1].services[0].spec.image
+
+    monkeypatch.setattr(trio, "current_time", trio.lowlevel.current_clock().current_time)
+    async with cluster(tmp_path, voters=1) as nodes:
+        me = Bridge(nodes, monkeypatch)
+        apps = me.cloud.apps
+        _, old = await up(tag)
+        publish_update(server)
+        await pull(nodes, server, pinned_to=server.tagged)
+        version = RejectedVersion(image=tag, digest=server.tagged, reason="failed")
+        monkeypatch.setattr(rejected_images, "read_rejections", lambda _: {version.digest: version})
+        assert await up(tag, pull="always") == (1, old)
+
+        # Without its registry, a pull gets what the update has left in the cache, of which the plan cannot know.
+        server.fault = "limit"
+        assert await up(tag, pull="always") == (0, old)
+        server.fault = ""
+        with pytest.raises(UsageError, match="web would get a version"):
+            await up(f"{server.host}/team/app@{version.digest}")
+
+        server.move_tag(server.layout.add_image(make_tar(member("c", "c")), run={"Volumes": {"/data": {}, "/cache": {}}}))
+        question_count, fixed = await up(tag, pull="always")
+        assert (question_count, fixed == old) == (0, False)
 
 
 async def test_a_login_is_kept_for_one_app_of_an_owner_until_its_image_goes(tmp_path, autojump_clock):
