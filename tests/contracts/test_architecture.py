@@ -66,7 +66,8 @@ OTHER_PURE = """
     p2p/libp2p/yamux p2p/limits/backoff p2p/limits/connections p2p/limits/rate p2p/limits/seen_cache p2p/nat/reachability
     p2p/nat/reservations p2p/peers/address_book p2p/peers/table p2p/router/traffic p2p/score p2p/wire/frames
     p2p/wire/multiaddrs p2p/wire/protobuf pack/base/users pack/builder/cache_keys pack/builder/plan pack/builder/sandbox/job
-    pack/manifest pack/oci/merge pack/oci/runtime_config pack/oci/schema pack/oci/tar pack/provenance pack/reference
+    pack/manifest pack/oci/merge pack/oci/runtime_config pack/oci/schema pack/oci/stored_tree pack/oci/tar
+    pack/provenance pack/reference
     vmm/disks/growth node/queries/full_disks vmm/copies/choice vmm/copies/runner/cadence vmm/machine/start_order
     vmm/allocator/scoring vmm/guest/exit_reason vmm/hypervisor/cloud_hypervisor/wire vmm/hypervisor/pvh
     node/owner/entries node/features/notifications/notices node/owner/problem node/queries/problems

@@ -13,6 +13,7 @@ import stat
 import struct
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 from formation.pack.fs.erofs_reader import ErofsReader
@@ -84,7 +85,12 @@ def _crc32c(data: bytes | bytearray) -> int:
     """CRC-32C without the final inversion, as EROFS stores it."""
     crc = 0xFFFFFFFF
     for byte in data:
-        crc ^= byte
-        for _ in range(8):
-            crc = crc >> 1 ^ (_CRC32C_POLYNOMIAL if crc & 1 else 0)
+        crc = crc >> 8 ^ _crc32c_of_byte(crc & 0xFF ^ byte)
+    return crc
+
+
+@cache
+def _crc32c_of_byte(crc: int) -> int:
+    for _ in range(8):
+        crc = crc >> 1 ^ (_CRC32C_POLYNOMIAL if crc & 1 else 0)
     return crc

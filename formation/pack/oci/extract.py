@@ -1,20 +1,18 @@
 """A container image's files: their names in memory, and their content in a spool.
 
-1. A layer that was converted before is applied from its *listing*, which has its members without their content. It is read
-again only if a new guest layer needs that content, as for a hard link into it.
+1. Layers that were converted before are restored from their `stored_tree`, which has their files without the content. A layer
+is read again only if a new guest layer needs that content, as for a hard link into it.
 2. Times are kept, because Python's compiled files and a web server's ETags depend on them.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import stat
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import IO
 
 from formation.core.units import GIB
 from formation.pack.fs.cpio import CpioEntry
@@ -22,6 +20,7 @@ from formation.pack.fs.erofs_content import CLUSTER_SIZE_BYTES, Content, Spool
 from formation.pack.fs.erofs_writer import Inode, LayerWriter
 from formation.pack.oci.blob import SpaceMeter
 from formation.pack.oci.merge import Directory, File, MergedFiles
+from formation.pack.oci.stored_tree import decode_tree, encode_tree
 from formation.pack.oci.tar import TarMember, TarReader
 
 # The total size of all unpacked layers. Machine learning images reach 15 GB.
@@ -49,26 +48,30 @@ class ImageFiles:
         self._contents: dict[int, Content] = {}
         self._meter = self._new_meter()
 
-    def add_layer(self, open_layer: OpenLayer, listing: IO[str], *, what: str) -> None:
-        """Apply the next layer, and write its listing.
+    def add_layer(self, open_layer: OpenLayer, *, what: str) -> None:
+        """Apply the next layer.
 
         Raises:
           UsageError: the layer is corrupt, unsafe or exceeds a limit.
           HostError: the disk would become full.
           OSError: a disk error.
         """
-        self._begin(open_layer, what)
+        self._files.begin_layer(what)
+        self._layers.append((self._count, open_layer))
         with open_layer() as reader:
             for member in reader:
                 self._keep(self._count, reader, member, self._meter)
                 self._apply(member)
-                listing.write(_line_of(member))
 
-    def add_listed(self, open_layer: OpenLayer, listing: Iterable[str], *, what: str) -> None:
-        """Apply the next layer from its listing."""
-        self._begin(open_layer, what)
-        for line in listing:
-            self._apply(_member_in(line))
+    def save(self) -> bytes:
+        """Return the files of the layers so far, without their content."""
+        return encode_tree(self._files.save(), [*(first for first, _ in self._layers), self._count])
+
+    def restore(self, saved: bytes, layers: Sequence[OpenLayer]) -> None:
+        """Continue after these layers, of which `save` has returned the files."""
+        state, (*firsts, self._count) = decode_tree(saved)
+        self._files.restore(state)
+        self._layers = list(zip(firsts, layers, strict=True))
 
     def add_entries(self, entries: Iterable[CpioEntry]) -> None:
         """Add root's files, and the directories that are missing, as the last layer."""
@@ -103,10 +106,6 @@ class ImageFiles:
         """Free the spool."""
         self._contents.clear()
         self._spool.clear()
-
-    def _begin(self, open_layer: OpenLayer, what: str) -> None:
-        self._files.begin_layer(what)
-        self._layers.append((self._count, open_layer))
 
     def _apply(self, member: TarMember) -> None:
         self._files.apply(member, content=self._count)
@@ -168,25 +167,3 @@ def _kept_attributes(attributes: Mapping[str, bytes]) -> Iterator[tuple[str, byt
     for name, value in sorted(attributes.items()):
         if name == "security.capability" or (name.startswith("user.") and not name.startswith("user.overlay.")):
             yield name, value
-
-
-def _line_of(member: TarMember) -> str:
-    """Unlike msgspec, the standard library encodes names that are not UTF-8."""
-    attributes = {name: value.hex() for name, value in member.attributes.items()}
-    numbers = (member.mode, member.user_id, member.group_id, member.size_bytes, member.modified_s)
-    return json.dumps((member.name, member.kind, *numbers, member.target, attributes)) + "\n"
-
-
-def _member_in(line: str) -> TarMember:
-    name, kind, mode, user_id, group_id, size_bytes, modified_s, target, attributes = json.loads(line)
-    return TarMember(
-        name=name,
-        kind=kind,
-        mode=mode,
-        user_id=user_id,
-        group_id=group_id,
-        size_bytes=size_bytes,
-        modified_s=modified_s,
-        target=target,
-        attributes={key: bytes.fromhex(value) for key, value in attributes.items()},
-    )

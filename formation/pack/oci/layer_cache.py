@@ -4,8 +4,8 @@
 |---|---|
 | `001.erofs`, `001.json` | the layer and its `LayerRecord`; neither, if its source layers change nothing |
 | `sha256:HEX` | empty; the layer's digest |
-| `N.listing` | the listing of the image's layer N, for each of its source layers |
-| `files.json` | the digest of each listing and record |
+| `merged.tree` | the `stored_tree` of this layer and all below it |
+| `files.json` | the digests of the tree and the record |
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from formation.pack.store.chunker import chunk_file
 from formation.pack.store.chunks import CHUNK_SIZE_MAX_BYTES, chunk_list_bytes
 
 LAYER_NAME = "001.erofs"
+TREE_NAME = "merged.tree"
 _FILES = "files.json"
 
 
@@ -80,7 +81,7 @@ def is_intact(entry: Path) -> bool:
 
 
 def publish_entry(made: Path, entry: Path) -> None:
-    """Move a directory with listings and any layer into the cache. The caller holds the key's lock. May raise OSError."""
+    """Move a directory with a tree and any layer into the cache. The caller holds the key's lock. May raise OSError."""
     entry.parent.mkdir(exist_ok=True)
     shutil.rmtree(entry, ignore_errors=True)
     if (layer := made / LAYER_NAME).exists():
@@ -94,5 +95,5 @@ def publish_entry(made: Path, entry: Path) -> None:
 
 
 def _digests(entry: Path) -> dict[str, Digest]:
-    paths = (path for path in entry.iterdir() if path.suffix in (".listing", ".json") and path.name != _FILES)
+    paths = (path for path in entry.iterdir() if path.suffix not in ("", ".erofs") and path.name != _FILES)
     return {path.name: digest_of_file(path) for path in paths}

@@ -25,7 +25,7 @@ from formation.pack.fs.erofs_content import Spool
 from formation.pack.fs.runtime_files import directory_entries, profile_entries
 from formation.pack.oci.blob import BlobFile, ByteProgress, open_layer
 from formation.pack.oci.extract import ImageFiles
-from formation.pack.oci.layer_cache import LAYER_NAME, is_intact, link_layer, publish_entry, write_record
+from formation.pack.oci.layer_cache import LAYER_NAME, TREE_NAME, is_intact, link_layer, publish_entry, write_record
 from formation.pack.oci.merge import Directory, difference
 from formation.pack.oci.split import split_files
 from formation.pack.oci.tar import TarReader
@@ -36,6 +36,8 @@ BASE_LAYER_COUNT_MAX = 4
 SPLIT_LAYER_COUNT_MAX = BASE_LAYER_COUNT_MAX + 1
 # Increment this when the same image should give different layers or a different `run.json`.
 VERSION = 6
+# Increment this when an entry of the `layer_cache` gets other files for the same layer. Those of 0.4.0 have no number.
+_ENTRY_FORMAT = 2
 RUNTIME_LAYER = "runtime.erofs"
 """Has the `runtime_files`, which a build adds after its steps instead."""
 _SPOOL_BUFFER_BYTES = 1 * MIB
@@ -77,7 +79,8 @@ def parts_of(job: Conversion) -> list[Part]:
     """Return the parts of an image, lowest first. A part depends on all layers below it, whose links it follows."""
     bounds = (*range(min(BASE_LAYER_COUNT_MAX, len(job.layers))), len(job.layers))
     keys = {end: digest_of(msgspec.json.encode(job.layers[:end])).removeprefix("sha256:") for end in bounds}
-    return [Part(range(first, end), Path(job.cache, "layers", f"{keys[end]}-{VERSION}")) for first, end in pairwise(bounds)]
+    entries = {end: Path(job.cache, "layers", f"{key}-{VERSION}-{_ENTRY_FORMAT}") for end, key in keys.items()}
+    return [Part(range(first, end), entries[end]) for first, end in pairwise(bounds)]
 
 
 def make_layers(job: Conversion, report: Callable[[str], None], fetch: FetchLayer) -> None:
@@ -112,21 +115,20 @@ class _Converter:
     def _reuse(self, part: Part) -> None:
         with suppress(PermissionError):
             os.utime(part.entry)
-        for index in part.indices:
-            with (part.entry / f"{index}.listing").open() as listing:
-                self._files.add_listed(partial(self._open, index), listing, what=self._name(index))
+        layers = [partial(self._open, index) for index in range(part.indices.stop)]
+        self._files.restore((part.entry / TREE_NAME).read_bytes(), layers)
 
     def _convert(self, part: Part) -> bool:
         """Add a part to the cache. Return False if its layer is too large."""
         (made := Path(self._job.work, part.entry.name)).mkdir()
         below = self._files.snapshot() if part.indices[0] else None
         for index in part.indices:
-            with (made / f"{index}.listing").open("x") as listing:
-                self._files.add_layer(partial(self._open, index), listing, what=self._name(index))
+            self._files.add_layer(partial(self._open, index), what=self._name(index))
         changes = difference(below, self._files.snapshot())
         if changes and not self._files.write_layer(changes, made / LAYER_NAME, size_max_bytes=self._job.layer_size_max_bytes):
             return False
         self._files.discard_content()
+        (made / TREE_NAME).write_bytes(self._files.save())
         publish_entry(made, part.entry)
         return True
 

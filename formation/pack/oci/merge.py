@@ -17,7 +17,7 @@ Device nodes are left out, because only root could create them. Guests have thei
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
@@ -87,7 +87,7 @@ class Directory:
     cleared: int = 0
     """The last layer that removed all lower layers' entries from it."""
     state: int = 0
-    entries: dict[str, Directory | Name | None] = field(default_factory=dict)
+    entries: MutableMapping[str, Directory | Name | None] = field(default_factory=dict)
 
     def looks_like(self, other: Directory) -> bool:
         """Whether owner, mode and attributes are the same."""
@@ -97,6 +97,17 @@ class Directory:
             other.group_id,
             other.attributes,
         )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MergeState:
+    """All that a merged view needs to apply further layers."""
+
+    root: Directory
+    layer: int
+    entry_count: int
+    text_bytes: int
+    devices: frozenset[tuple[str, ...]]
 
 
 class MergedFiles:
@@ -118,6 +129,21 @@ class MergedFiles:
         """Return an immutable snapshot of the view."""
         self._state += 1
         return self._root
+
+    def save(self) -> MergeState:
+        """Return the state between two layers."""
+        return MergeState(
+            root=self.snapshot(),
+            layer=self._layer,
+            entry_count=self._count,
+            text_bytes=self._text_bytes,
+            devices=frozenset(self._devices),
+        )
+
+    def restore(self, state: MergeState) -> None:
+        """Continue from a saved state."""
+        self._root, self._layer, self._devices = state.root, state.layer, set(state.devices)
+        self._count, self._text_bytes = state.entry_count, state.text_bytes
 
     def apply(self, member: TarMember, *, content: int = 0) -> None:
         """Apply a member of the current layer. Raises UsageError if it is unsafe or exceeds a limit.

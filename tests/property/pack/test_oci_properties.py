@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from formation.pack.oci.merge import Directory, MergedFiles, difference
+from formation.pack.oci.stored_tree import decode_tree, encode_tree
 from formation.pack.oci.tar import TarMember, TarReader
 from tests.property.pack.test_pack_properties import mistake_of
 from tests.unit.pack.container_images import link, make_tar, member
@@ -51,7 +52,9 @@ def stacked(trees: Iterable[Mapping[str, str]]) -> dict[str, str]:
     return seen
 
 
-def layers_of(layers: list[list[Member]], *, is_strict: bool) -> tuple[list[dict[str, str]], dict[str, str]]:
+def layers_of(
+    layers: list[list[Member]], *, is_strict: bool, is_stored: bool = False
+) -> tuple[list[dict[str, str]], dict[str, str]]:
     """Return each layer's tree and the merged tree. A rejected member raises if `is_strict`, and is skipped otherwise."""
     kept: list[list[TarMember]] = []
     for layer in layers:
@@ -60,10 +63,10 @@ def layers_of(layers: list[list[Member]], *, is_strict: bool) -> tuple[list[dict
             kept[-1] += TarReader(io.BytesIO(make_tar(each)), what="layer")
             if not is_strict and mistake_of(partial(trees_of, kept)) is not None:
                 kept[-1].pop()
-    return trees_of(kept)
+    return trees_of(kept, is_stored=is_stored)
 
 
-def trees_of(layers: list[list[TarMember]]) -> tuple[list[dict[str, str]], dict[str, str]]:
+def trees_of(layers: list[list[TarMember]], *, is_stored: bool = False) -> tuple[list[dict[str, str]], dict[str, str]]:
     files = MergedFiles()
     below, trees, content = None, [], 0
     for layer in layers:
@@ -73,7 +76,11 @@ def trees_of(layers: list[list[TarMember]]) -> tuple[list[dict[str, str]], dict[
             files.apply(each, content=content)
         now = files.snapshot()
         trees.append(listed(difference(below, now)))
-        below = now
+        if is_stored:
+            state, _ = decode_tree(encode_tree(files.save(), []))
+            files = MergedFiles()
+            files.restore(state)
+        below = files.snapshot()
     return trees, listed(difference(None, files.snapshot()))
 
 
@@ -95,6 +102,13 @@ def test_stacked_layer_trees_equal_the_merged_tree(layers: list[list[Member]]) -
     trees, one = layers_of([_BASE, *layers], is_strict=False)
     assert WHITEOUT not in one.values()
     assert stacked(trees) == one
+
+
+@given(_layers)
+@settings(max_examples=120, deadline=None)
+@pytest.mark.slow
+def test_continuing_from_a_stored_tree_gives_the_same_trees(layers: list[list[Member]]) -> None:
+    assert layers_of([_BASE, *layers], is_strict=False, is_stored=True) == layers_of([_BASE, *layers], is_strict=False)
 
 
 @given(_layers)

@@ -6,6 +6,7 @@ import json
 import shutil
 import subprocess
 import sys
+import tarfile
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -20,11 +21,12 @@ from formation.pack.fs.erofs_reader import read_erofs
 from formation.pack.oci.convert import oci_base, registry_digests
 from formation.pack.oci.converted import OciBase
 from formation.pack.oci.layers import VERSION, make_layers
+from formation.pack.oci.merge import DEPTH_MAX
 from formation.pack.oci.registry_worker import RegistryWorker, SharedProcess
 from formation.pack.reference import parse_base
 from formation.pack.store import reservations
 from formation.pack.store.blobs import DISK_RESERVE_BYTES
-from tests.unit.pack.container_images import Layout, folder, link, make_tar, member
+from tests.unit.pack.container_images import Layout, folder, hard_link, link, make_tar, member
 from tests.unit.pack.images import make_node, network, running
 from tests.unit.pack.oci.test_convert import FILES, LOWER, UPPER, files_of, make
 from tests.unit.pack.oci.test_registry import misbehaving
@@ -227,13 +229,37 @@ async def test_an_image_that_0_3_0_cached_is_used_until_its_tag_moves(hub: Hub, 
     assert await hub.pull("1") == new
 
 
-async def test_a_corrupt_listing_is_made_again(tmp_path: Path) -> None:
+async def test_a_version_on_cached_layers_has_the_bytes_of_a_first_conversion(tmp_path: Path) -> None:
+    attributes = {"SCHILY.xattr.user.a": "b"}
+    lower = make_tar(
+        folder("a\udcff", mode=0o750, uid=7, mtime=5, pax_headers=attributes),
+        member("a\udcff/f", "1", uid=8, mtime=6, pax_headers=attributes),
+        hard_link("b/g", "a\udcff/f"),
+        link("l", "a\udcff"),
+        member("/".join("d" * DEPTH_MAX), "deep"),
+        member("null", type=tarfile.CHRTYPE),
+        form=tarfile.PAX_FORMAT,
+    )
+    upper = make_tar(hard_link("l/h", "b/g"), hard_link("i", "l/f"), hard_link("j", "null"), member(".wh.d"))
+    layers = []
+    for name, tags in (("warm", ("old", "new")), ("cold", ("new",))):
+        (place := tmp_path / name).mkdir()
+        layout = Layout(place / "image")
+        layout.add_image(lower, tag="old", compress=bytes)
+        layout.add_image(lower, upper, tag="new", compress=bytes)
+        *_, made = [await make(place, f"oci:./image:{tag}") for tag in tags]
+        layers.append([path.read_bytes() for path in (*made.layers, *made.runtime_layers)])
+    assert layers[0] == layers[1]
+
+
+async def test_a_corrupt_tree_is_made_again(tmp_path: Path) -> None:
     layout = Layout(tmp_path / "image")
     layout.add_image(LOWER, tag="old", compress=bytes)
     layout.add_image(LOWER, UPPER, tag="new", compress=bytes)
     await make(tmp_path, "oci:./image:old")
-    (listing,) = tmp_path.rglob("*.listing")
-    listing.write_text(listing.read_text().replace('"lib"', '"lob"'))
+    (tree,) = tmp_path.rglob("*.tree")
+    assert b"lib" in tree.read_bytes()
+    tree.write_bytes(tree.read_bytes().replace(b"lib", b"lob"))
     assert files_of(await make(tmp_path, "oci:./image:new"), tmp_path) == FILES
 
 

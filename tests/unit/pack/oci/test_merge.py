@@ -34,7 +34,7 @@ def unpack(place: Path, *layers: bytes, merged: bool = False) -> list[dict[str, 
         files = ImageFiles(Spool(spool), place, what="image")
         for number, data in enumerate(layers):
             what = f"layer {number}"
-            files.add_layer(partial(nullcontext, TarReader(io.BytesIO(data), what=what)), io.StringIO(), what=what)
+            files.add_layer(partial(nullcontext, TarReader(io.BytesIO(data), what=what)), what=what)
             if merged and number < len(layers) - 1:
                 continue
             now = files.snapshot()
