@@ -46,10 +46,10 @@ class StagedImages:
                 waiting.pop(service.source, None)
         return waiting
 
-    def add(self, source: str, images: Sequence[str], *, after: int) -> None:
-        """Have the next deployment take these images for this source. `after` is the app's newest release."""
-        self._after[source] = after
-        self._write({key: digest for key, digest in self.by_source.items() if key != source} | {source: list(images)})
+    def add(self, by_source: Mapping[str, list[str]], *, after: int) -> None:
+        """Have the next deployment take these images for their sources. `after` is the app's newest release."""
+        self._after |= dict.fromkeys(by_source, after)
+        self._write({key: digests for key, digests in self.by_source.items() if key not in by_source} | dict(by_source))
 
     def drop_deployed(self, services: Sequence[ServiceRelease], fetched: Collection[str]) -> None:
         """Forget the images that all their services now run, and those whose sources a deployment has `fetched` itself."""

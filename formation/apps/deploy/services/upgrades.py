@@ -10,6 +10,7 @@ from formation.api.images import FoundImage
 from formation.apps.deploy.data.history import as_deployed
 from formation.apps.deploy.sources import Source, Sources
 from formation.apps.engine.progress import OnProgress, Reporter
+from formation.apps.engine.records import get_app
 from formation.apps.engine.session import AppSession
 from formation.apps.updates.outdated import keep_if_unchanged
 from formation.client.images.background import BackgroundPulls
@@ -37,7 +38,7 @@ class Upgrade:
         for group in self._distinct(sources):
             if self._is_pulled(sources, group[0], ignore_buildable=ignore_buildable):
                 groups[group[0].service.name] = group
-        pulled: dict[str, str] = {}
+        pulled: dict[str, list[FoundImage]] = {}
         failures: list[FormationError] = []
 
         def pull(group: Sequence[Source], on_progress: OnProgress) -> dict[str, list[FoundImage]]:
@@ -46,7 +47,7 @@ class Upgrade:
         with BackgroundPulls({name: partial(pull, group) for name, group in groups.items()}, self.session.nodes()) as pulls:
             for name, (source, *_) in groups.items():
                 try:
-                    pulled |= self._stage(source, pulls.result(name, self.report.forward, needs_all=False))
+                    pulled |= pulls.result(name, self.report.forward, needs_all=False)
                 except FormationError as exc:
                     if source.build is not None:
                         self.report("warning", name, f"its image must be built, because it cannot be pulled: {exc.message}")
@@ -54,9 +55,10 @@ class Upgrade:
                         self.report("warning", name, exc.message)
                     else:
                         failures.append(error_from_code(exc.code, f"service {name}: {exc.message}", exc.hint))
+        digests = self._stage(sources, pulled)
         if failures:
             raise error_from_code(failures[0].code, "\n".join(each.message for each in failures), failures[0].hint)
-        return pulled
+        return digests
 
     def build(self, *, args: Mapping[str, str], no_cache: bool, pull: bool) -> dict[str, str]:
         """Build the images."""
@@ -68,7 +70,7 @@ class Upgrade:
             build = replace(build, args={**build.args, **args}, no_cache=build.no_cache or no_cache, pull=build.pull or pull)
             try:
                 made = {each.service.name: sources.make(replace(each, build=build), self.report) for each in group}
-                built |= self._stage(group[0], made)
+                built |= self._stage(sources, made)
             except FormationError as exc:
                 raise error_from_code(exc.code, f"service {group[0].service.name}: {exc.message}", exc.hint) from exc
         return built
@@ -102,10 +104,13 @@ class Upgrade:
         pulled = sources.make(replace(source, build=None), report)
         return [keep_if_unchanged(self.images, source.service.image, running=source.previous, pulled=each) for each in pulled]
 
-    def _stage(self, source: Source, made: Mapping[str, Sequence[FoundImage]]) -> dict[str, str]:
-        digests: list[str] = []
-        for images in made.values():
-            digests += [image["digest"] for image in images]
-        staged = StagedImages(self.session.api, self.session.signer, self.session.name)
-        staged.add(source.digest, list(dict.fromkeys(digests)), after=self.session.observe().number)
+    def _stage(self, sources: Sources, made: Mapping[str, Sequence[FoundImage]]) -> dict[str, str]:
+        by_source: dict[str, list[str]] = {}
+        for name, images in made.items():
+            digests = by_source.setdefault(sources.by_service[name].digest, [])
+            digests += [image["digest"] for image in images if image["digest"] not in digests]
+        if by_source:
+            session = self.session
+            app = get_app(session.api, session.owner, session.name)
+            StagedImages(session.api, session.signer, session.name).add(by_source, after=app.releases[-1].number if app else 0)
         return {name: images[0]["digest"] for name, images in made.items()}
