@@ -9,6 +9,7 @@ asks for a layer, it reads a `_Blob` once the layer is there.
 
 from __future__ import annotations
 
+import gc
 import os
 import subprocess
 import sys
@@ -19,6 +20,8 @@ from pathlib import Path
 if __name__ == "__main__":
     # Import the same `formation` package as the parent process.
     sys.path.insert(0, str(Path(__file__).parents[3]))
+    # Collecting during the imports frees almost nothing.
+    gc.disable()
 
 import msgspec
 
@@ -122,4 +125,8 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.enable()
     main()
+    # All output is unbuffered, and freeing every object would only delay the import.
+    os._exit(0)

@@ -9,6 +9,7 @@ exits when its input ends.
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import subprocess
@@ -25,7 +26,9 @@ if __name__ == "__main__":
     # Import the same `formation` package as the parent process.
     sys.path.insert(0, str(Path(__file__).parents[3]))
     # These optional imports of httpx and structlog would only slow the start.
-    sys.modules.update(dict.fromkeys(("httpx._main", "rich")))  # type: ignore[arg-type]
+    sys.modules.update(dict.fromkeys(("httpx._main", "rich", "h2", "anyio")))  # type: ignore[arg-type]
+    # So would collecting during the imports, which frees almost nothing.
+    gc.disable()
 
 import msgspec
 import structlog
@@ -397,6 +400,8 @@ def _send(message: _Message) -> None:
 
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.enable()
     yield_to_guests(SINGLE_WORKER_NICE)
     structlog.configure(processors=[_send_log])
     trio.run(_serve)
