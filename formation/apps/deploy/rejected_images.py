@@ -51,7 +51,7 @@ def find_rejected_images(
     """Return the rejected versions that these services would newly get. `sources` override their images."""
     present = _present_services(observed)
     changed = [each for each in services if _may_change(each, sources.get(each.name), present.get(each.name))]
-    if not (observed.releases and changed and (rejections := read_rejections(session))):
+    if not (observed.releases and changed and (rejections := read_rejections(session, observed.releases))):
         return ()
     images, found = ImageSession(session.api, lambda: session.signer), []
     for service in changed:

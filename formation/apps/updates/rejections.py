@@ -6,7 +6,7 @@ copies the newest ones into a value of the account.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -16,6 +16,7 @@ from formation.apps.engine.session import AppSession
 from formation.client.images.lookup import read_value
 from formation.client.images.session import ImageSession
 from formation.client.intents import network_id_of, put_value
+from formation.core.app import AppRelease
 from formation.core.model.workload.workflow import update_name
 from formation.core.workflows.update_history import Ending, History, read_history
 
@@ -40,19 +41,19 @@ class RejectedVersion(msgspec.Struct, frozen=True, kw_only=True):
     """Completes "a version that"."""
 
 
-def read_rejections(session: AppSession) -> dict[str, RejectedVersion]:
+def read_rejections(session: AppSession, releases: Sequence[AppRelease]) -> dict[str, RejectedVersion]:
     """Return an app's rejected versions by their digests, the newest last."""
     versions: list[RejectedVersion] = []
     with suppress(msgspec.MsgspecError):
         versions += msgspec.json.decode(_read_kept(session), type=list[RejectedVersion])
     if (workflow := get_workflow(session.api, session.owner, update_name(session.name))) is not None:
-        versions += _versions_in(read_history(workflow))
+        versions += _versions_in(read_history(workflow), releases)
     return {each.digest: each for each in versions}
 
 
 def keep_rejections(session: AppSession) -> None:
     """Make the rejected versions outlast the update workflow."""
-    newest = list(read_rejections(session).values())[-KEPT_COUNT_MAX:]
+    newest = list(read_rejections(session, session.observe().releases).values())[-KEPT_COUNT_MAX:]
     _write_kept(session, msgspec.json.encode(newest) if newest else b"")
 
 
@@ -61,10 +62,15 @@ def forget_rejections(session: AppSession) -> None:
     _write_kept(session, b"")
 
 
-def _versions_in(history: History) -> Iterator[RejectedVersion]:
+def _versions_in(history: History, releases: Sequence[AppRelease]) -> Iterator[RejectedVersion]:
     for each in history.rejections:
         if each.digest:
             yield RejectedVersion(image=each.image, digest=each.digest, reason=_reason(each.ending))
+    # The journal learns of a rollback only when the next update is due.
+    last = history.last
+    if last and last.ending is Ending.UPDATED and any(0 < each.rollback_of < last.release <= each.number for each in releases):
+        for image, digest in last.digests.items():
+            yield RejectedVersion(image=image, digest=digest, reason=_reason(Ending.HELD))
     # Only the newest results have their cause. They also cover images that have failed together, and await their own trials.
     for result in (history.last, history.attempt.result if history.attempt else None):
         if result is not None and result.is_blamed:

@@ -103,7 +103,7 @@ def test_a_pulled_image_stays_rejected_after_the_workflow_is_forgotten(capfd):
         assert owner.db() == (IMAGE, "2")
 
         await scene.do(lambda apps: apps.down(APP, volumes=True))
-        assert await scene.do(lambda apps: rejections.read_rejections(apps._session(APP))) == {}
+        assert await scene.do(lambda apps: rejections.read_rejections(apps._session(APP), ())) == {}
 
     play(story)
 
@@ -126,6 +126,20 @@ def test_without_an_image_to_keep_the_command_fails(capfd):
         with pytest.raises(UsageError, match="db would get"):
             await scene.do(lambda apps: apps.up(owner.directory))
         assert scene.world.processes("db") == before
+
+    play(story)
+
+
+@deep
+def test_a_rollback_holds_before_the_next_update_has_noticed_it(capfd):
+    async def story(scene):
+        owner = Owner(scene, capfd)
+        assert await owner.update("good") == "updated"
+        await scene.do(lambda apps: apps.set_updates(APP, None))
+        await scene.do(lambda apps: apps.rollback(APP))
+        owner.edit("2", pull_policy="always")
+        await scene.do(lambda apps: apps.up(owner.directory))
+        assert owner.db() == (IMAGE, "2")
 
     play(story)
 

@@ -149,7 +149,7 @@ async def test_a_rejected_version_is_recognised_however_it_is_pulled(tmp_path, s
         publish_update(server)
         await pull(nodes, server, pinned_to=server.tagged)
         version = RejectedVersion(image=tag, digest=server.tagged, reason="failed")
-        monkeypatch.setattr(rejected_images, "read_rejections", lambda _: {version.digest: version})
+        monkeypatch.setattr(rejected_images, "read_rejections", lambda *_: {version.digest: version})
         assert await up(tag, pull="always") == (1, old)
 
         # Without its registry, a pull gets what the update has left in the cache, of which the plan cannot know.
