@@ -1,4 +1,4 @@
-"""How long commands wait, in virtual time. Services start at once unless a test says otherwise, so all time is our own."""
+"""How long commands wait, in virtual time. Work takes none there, so all but the guests' starts is timers and polls."""
 
 import json
 from contextlib import asynccontextmanager
@@ -9,6 +9,7 @@ import trio
 from formation.core.errors import FormationError
 from formation.core.spec import progress
 from tests.sim.nodes import client
+from tests.sim.nodes.app_backups import restore
 from tests.sim.nodes.guest import HEALTH_PROGRAM, PORT
 from tests.sim.nodes.plan import APP
 from tests.sim.nodes.run import play_story
@@ -17,6 +18,16 @@ pytestmark = pytest.mark.slow
 
 CHECKED = {"healthcheck": {"test": ["CMD", HEALTH_PROGRAM], "start_period": "1s"}}
 NEVER_S = "1000000"
+SAMPLE_S = 0.02
+# Command -> the seconds that it may wait while no guest is starting: with health checks, and without.
+BUDGETS_S = {
+    "first up": (1, 2),
+    "up, with a stand-in": (2, 10),
+    "up, with a volume": (1, 8),
+    "restart": (1, 2),
+    "restore": (3, 4.5),
+    "down": (2, 2),
+}
 
 
 def service(name, *, needs=(), condition="service_started", **environment):
@@ -43,14 +54,34 @@ class Owner:
             self.reports.append((trio.current_time() - started_s, report))
 
         try:
-            await self._terminal.run(lambda cloud: command(cloud.apps, on_progress), 0)
+            await self._terminal.run(lambda cloud: command(cloud, on_progress), 0)
         finally:
             self.took_s = trio.current_time() - started_s
 
     async def up(self, services, **options):
         directory = self.world.folder / APP
         (directory / "compose.yaml").write_text(json.dumps({"services": services, "volumes": {"data": {}}}))
-        await self.run(lambda apps, show: apps.apply(apps.plan(directory, environ={}), on_progress=show, **options))
+        await self.run(
+            lambda cloud, show: cloud.apps.apply(cloud.apps.plan(directory, environ={}), on_progress=show, **options)
+        )
+
+    async def own_wait_s(self, command):
+        """Await a command, and return the time in which no guest was starting."""
+        waited_s = 0.0
+
+        async def count():
+            nonlocal waited_s
+            while True:
+                await trio.sleep(SAMPLE_S)
+                waited_s += SAMPLE_S * all(process.model.is_ready for process in self.world.processes())
+
+        # What the previous command has left to its node must not count.
+        await trio.sleep(5)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(count)
+            await command
+            nursery.cancel_scope.cancel()
+        return waited_s
 
     @asynccontextmanager
     async def busy(self, name):
@@ -88,6 +119,60 @@ def short_limit(monkeypatch):
     monkeypatch.setattr(progress, "START_TIMEOUT_S", 40.0)
     monkeypatch.setattr(progress, "PROGRESS_S_MAX", 200.0)
     monkeypatch.setattr("formation.apps.engine.deployer.POLL_INTERVAL_S", 2.0)
+
+
+def chain(*, is_checked, db="0", web="0"):
+    """Three services, each of which depends on the previous one. The arguments are versions."""
+    extra, condition = (CHECKED, "service_healthy") if is_checked else ({}, "service_started")
+    return {
+        "db": service("db", VERSION=db) | extra | {"volumes": ["data:/data"]},
+        "api": service("api", needs=["db"], condition=condition) | extra,
+        "web": service("web", needs=["api"], condition=condition, VERSION=web) | extra | {"ports": [str(PORT)]},
+    }
+
+
+def commands_over_budget(play, *, is_checked):
+    waits_s = {}
+
+    async def story(me):
+        waits_s["first up"] = await me.own_wait_s(me.up(chain(is_checked=is_checked)))
+        waits_s["up, with a stand-in"] = await me.own_wait_s(me.up(chain(is_checked=is_checked, web="1")))
+        assert any("stand-in" in report.text for _, report in me.reports)
+        waits_s["up, with a volume"] = await me.own_wait_s(me.up(chain(is_checked=is_checked, web="1", db="1")))
+        waits_s["restart"] = await me.own_wait_s(me.run(lambda cloud, _: cloud.apps.restart(APP)))
+        await me.run(lambda cloud, _: cloud.apps.backup(APP))
+        waits_s["restore"] = await me.own_wait_s(me.run(lambda cloud, _: restore(me.world, cloud)))
+        waits_s["down"] = await me.own_wait_s(me.run(lambda cloud, _: cloud.apps.down(APP)))
+
+    play(story)
+    return {name: waits_s[name] for name, budgets_s in BUDGETS_S.items() if waits_s[name] > budgets_s[not is_checked]}
+
+
+@pytest.mark.parametrize("is_checked", [True, False])
+def test_commands_wait_no_longer_than_their_budgets(is_checked, play):
+    assert commands_over_budget(play, is_checked=is_checked) == {}
+
+
+def test_the_budget_notices_a_longer_timer(play, monkeypatch):
+    monkeypatch.setattr("formation.vmm.lifecycle.traffic.TTL_MESH_S", 2)
+    assert commands_over_budget(play, is_checked=True).keys() == {"up, with a stand-in"}
+
+
+def test_a_version_without_a_health_check_that_ends_after_some_seconds_is_reverted(play):
+    async def story(me):
+        async def end_soon():
+            await trio.sleep(7)
+            (guest,) = (each.model for each in me.world.processes("db"))
+            assert guest.env["VERSION"] == "1"
+            guest.env["DEFECT"] = "exits"
+
+        await me.up(chain(is_checked=False))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(end_soon)
+            with pytest.raises(FormationError, match=r"(?s)db did not become healthy.*release 1 runs again"):
+                await me.up(chain(is_checked=False, db="1"))
+
+    play(story)
 
 
 @pytest.mark.parametrize("condition", ["service_healthy", "service_started"])

@@ -20,7 +20,6 @@ from formation.client.vms import maintenance
 from formation.core.app import BindMount
 from formation.core.errors import ConflictError
 from formation.core.model.guest_exec import AGENT, BUSYBOX, GUEST_HOME, Program
-from formation.core.model.workload.trial import STABLE_S
 from formation.core.own_names import own_name
 from formation.core.spec import Desired, VmPhase
 from formation.core.spec.mounts import mounted_at
@@ -49,8 +48,7 @@ class DataSteps:
     ) -> None:
         self._session, self._waiter, self._report, self._beat = session, waiter, report, beat
         self._effects = effects
-        if effects.edits:
-            waiter.stable_s = STABLE_S
+        waiter.has_edits = bool(effects.edits)
 
     def send(self, step: SendData) -> Wait:
         """Merge the local files into a volume, or take back such a merge."""
@@ -95,8 +93,7 @@ class DataSteps:
     def _note_edit(self, mount: BindMount, digest: bytes) -> None:
         self._effects.edits.append((mount, digest))
         self._beat()
-        # An edit is an update, but its node knows of no new definition to put on trial.
-        self._waiter.stable_s = STABLE_S
+        self._waiter.has_edits = True
 
     def _open(self, name: str, volume: str) -> Wait:
         return self._await_mount(name, volume) if self._vm(name).spec.is_app_vm else self._boot_without_service(name)

@@ -27,13 +27,15 @@ from formation.core.model.copies import RESTORING
 from formation.core.model.workload.reasons import Reason, parse_reason, reports_fetching, reports_refused_mount
 from formation.core.own_names import own_name, with_noun
 from formation.core.spec import Desired, VmPhase, VmSpec
-from formation.core.spec.progress import START_TIMEOUT_S, ProgressMeter, start_timeout_s, works_for
+from formation.core.spec.progress import START_TIMEOUT_S, ProgressMeter, stable_s_of, start_timeout_s, works_for
 from formation.core.units import MIB, format_duration, format_size
 
 # A migration of a large database takes longer than any start.
 JOB_TIMEOUT_S = 3600.0
 # Without a health check, only time shows that a service does not end at once.
-SETTLE_S = 2.0
+SETTLE_S = 1.5
+# A node notices a new route within this time, and then checks its port unless a health check decides.
+ROUTE_CHECK_S = 2.0
 # A service may publish a port that it opens late or never, which is no reason to fail.
 PORT_WAIT_S = 60.0
 ROUTED_WAIT_S = 30.0
@@ -86,6 +88,8 @@ class Waiter:
         """The VMs whose revert would be that of this deployment's definition."""
         self.stable_s = 0.0
         """How long a service must stay up, even if it is healthy."""
+        self.has_edits = False
+        """Whether files were changed. That is an update, but no node knows of a new definition to put on trial."""
         self.failed: set[str] = set()
         """The services that the deployment has given up."""
         self._awaited: set[str] = set()
@@ -207,7 +211,7 @@ class Waiter:
         """Wait until a VM has completed, is on standby, or has been up for a moment and serves or has had time to."""
         limit, accepted_s = _Limit(), time.monotonic()
         limit_s, watch = self.timeout_s(spec), StartWatch(spec, now_s=accepted_s)
-        settle_s = max(self.stable_s, SETTLE_S if spec.health is None and not spec.is_app_vm else 0.0)
+        settle_s = self._settle_s(spec)
         while True:
             now_s, vm = time.monotonic(), self._checked(spec)
             self._follow(vm, watch)
@@ -229,6 +233,12 @@ class Waiter:
                 raise self.failure(vm, f"{what} after {format_duration(limit_s)}: {_state_of(vm)}", is_late=True)
             data = f"; its data: {progress_text(self._data)}" if self._data else ""
             yield f"{own_name(spec.name)} ({_state_of(vm)}{data})"
+
+    def _settle_s(self, spec: VmSpec) -> float:
+        """Return how long a VM must have been up."""
+        if spec.health is not None or spec.is_app_vm:
+            return self.stable_s
+        return max(self.stable_s, stable_s_of(spec, has_passed_check=False) if self.has_edits else SETTLE_S)
 
     def _follow(self, vm: ObservedVm, watch: StartWatch) -> None:
         """Record a poll, and show the log of a service that has ended for the first time. A revert shows it anyway."""
@@ -302,7 +312,7 @@ class Waiter:
         started_s = time.monotonic()
         while vms := [vm for vm in self.vms.values() if target in (target_of(vm.spec), vm.spec.stands_in_for) and vm.is_up]:
             waited_s, serving = time.monotonic() - started_s, [vm for vm in vms if vm.is_serving]
-            if waited_s >= SETTLE_S and serving:
+            if serving and (serving[0].spec.health is not None or waited_s >= ROUTE_CHECK_S):
                 yield from self.routed(serving[0])
                 return
             if waited_s > ROUTED_WAIT_S:

@@ -1,4 +1,4 @@
-"""Decides whether a service that is not ready yet makes progress, as in a migration. Pure.
+"""How long a start may take, and whether a service that is not ready yet makes progress, as in a migration. Pure.
 
 The evidence is what nodes measure anyway: CPU use, and the growth of data. A dependency's work counts too, because a service
 is idle while its database migrates. Log output does not count, because a service that waits in vain often logs each attempt.
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from formation.core.model.workload.trial import APP_STABLE_S, STABLE_S
 from formation.core.spec import VmSpec
 from formation.core.units import MIB
 
@@ -40,6 +41,13 @@ class Load:
 def start_timeout_s(spec: VmSpec) -> float:
     """Return how long a service may be without progress before it is healthy, if its owner has given no limit."""
     return START_TIMEOUT_S + (spec.health.start_period_s if spec.health else 0)
+
+
+def stable_s_of(spec: VmSpec, *, has_passed_check: bool) -> float:
+    """Return how long a new version must stay up once it is ready. In an app, a passed health check is the evidence."""
+    if spec.app is None:
+        return STABLE_S
+    return 0.0 if has_passed_check else APP_STABLE_S
 
 
 def works_for(other: VmSpec, spec: VmSpec) -> bool:

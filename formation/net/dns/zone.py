@@ -42,8 +42,8 @@ from formation.net.dns.scope import Scope, Scopes
 TTL_S = 30
 # For answers that may already be wrong; about as long as a client waits before retrying.
 TTL_UNSURE_S = 5
-# For mesh addresses. Replicas come and go, and a guest asks only its own node.
-TTL_MESH_S = 5
+# For mesh addresses. Each swap with a stand-in waits this long, and a guest asks only its own node.
+TTL_MESH_S = 1
 # The negative caching time (RFC 2308). It is short, because users wait for a new VM's name.
 TTL_NEGATIVE_S = 30
 # Eight addresses fit into the minimum UDP size of 512 bytes, and more would not help.

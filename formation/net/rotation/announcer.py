@@ -150,6 +150,10 @@ class Announcer:
                 return rotation
             await self._changed.wait()
 
+    async def wait_change(self) -> None:
+        """Wait until the state of any of this node's VMs may have changed."""
+        await self._changed.wait()
+
     def _note_change(self) -> None:
         self._changed.set()
         self._changed = trio.Event()

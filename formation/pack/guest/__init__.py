@@ -202,6 +202,8 @@ class VmGuestConfig:
     """(port, transport) that readiness waits for; None: the image's own."""
     may_be_worker: bool = False
     """Whether readiness waits only briefly for those ports; see `ready.c`."""
+    has_health_check: bool = False
+    """Whether readiness leaves ports that stay closed to a health check."""
     root_revision: int = 0
     """Identifies the root's upper layer. A higher number than the disk has gives the guest a fresh one."""
     kept_root_revision: int | None = None
@@ -453,6 +455,8 @@ def _vm_values(config: VmGuestConfig) -> dict[str, bytes]:
         values["service_restart"] = config.service_restart.encode()
     if config.may_be_worker:
         values["may_be_worker"] = b""
+    if config.has_health_check:
+        values["has_health_check"] = b""
     if config.expose is not None:
         values["expose"] = encode_expose(config.expose)
     return {f"vm/{name}": data for name, data in values.items()}

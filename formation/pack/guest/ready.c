@@ -8,6 +8,8 @@
  *
  * An app's service that publishes no port may be a worker that shares its image with a web server. It is never idle for long, so
  * its pauses are added up: without a port, it is ready after 5 s of them, or after 30 s in any case.
+ *
+ * If an app's service has a health check, that decides. It begins once any port listens, or the service has been idle for 1 s.
  */
 #define _GNU_SOURCE
 #include <stdio.h>
@@ -26,6 +28,7 @@ enum {
     OTHER_PORTS_IDLE_MS = 2000,
     OTHER_PORTS_TIMEOUT_MS = 10 * 1000,
     NO_PORT_IDLE_MS = 15 * 1000,
+    CHECKED_IDLE_MS = 1000,
     WORKER_IDLE_MS = 5000,
     WORKER_TIMEOUT_MS = 30 * 1000,
     /* A service that uses less than a twentieth of a processor is idle. */
@@ -120,8 +123,10 @@ static void report_no_port(void) {
 static bool wait_for_ports(void) {
     int64_t started_at_ms = now_ms(), opened_at_ms = 0;
     bool is_reported = false, may_be_worker = !access(in_home("vm/may_be_worker"), F_OK) && !has_own_init;
+    bool has_health_check = !access(in_home("vm/has_health_check"), F_OK);
     for (unsigned count, known_count = 0; (count = listening_count()) < port_count; known_count = count) {
         int64_t at_ms = now_ms(), quiet_ms = idle_ms();
+        if (has_health_check && has_booted() && (count || quiet_ms >= CHECKED_IDLE_MS)) break;
         if (count > known_count) opened_at_ms = at_ms;
         if (count && has_booted() && at_ms - opened_at_ms >= (quiet_ms ? OTHER_PORTS_IDLE_MS : OTHER_PORTS_TIMEOUT_MS)) break;
         if (!count && may_be_worker && (idle_total_ms >= WORKER_IDLE_MS || at_ms - started_at_ms >= WORKER_TIMEOUT_MS)) {

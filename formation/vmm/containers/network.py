@@ -37,7 +37,7 @@ from formation.vmm.hypervisor.interface import BootedVm
 
 log = structlog.get_logger(__name__)
 
-# A check compares a few numbers in the node's memory. A drain leaves a name server several seconds to follow.
+# A check compares a few numbers in the node's memory.
 POLL_S = 0.5
 RETRY_S_MAX = 30.0
 # Creating the namespaces of the largest app, in an emulated guest on a busy host.
@@ -136,6 +136,11 @@ class ContainerNetworks:
                 with suppress(FormationError):
                     await router.lan.report_if_due(router.containers)
             await trio.sleep(pause_s)
+
+    async def refresh(self, app_vm: BootedVm) -> None:
+        """Do now what `follow` would do next. That also retries and reports a failure."""
+        with suppress(FormationError):
+            await self._update(self._router(app_vm))
 
     def private_addresses(self, app_vm_id: str) -> dict[str, str]:
         """Return the addresses at which an app VM's containers reach each other without the mesh, by id."""

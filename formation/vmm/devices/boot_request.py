@@ -103,6 +103,7 @@ def guest_config(vm_id: str, spec: VmSpec, nic: NicLease | None, secrets: Secret
         # As in Docker, a service's `ports` count as exposed. Many Dockerfiles have no EXPOSE.
         expose=None if spec.app is None else tuple(dict.fromkeys((*published, *spec.expose))),
         may_be_worker=spec.app is not None and not ports,
+        has_health_check=spec.app is not None and spec.health is not None,
         root_revision=spec.root_revision,
         kept_root_revision=None if spec.trial is None else spec.trial.previous_root_revision,
         keeps_root=0 < spec.root_revision <= spec.chosen_revision,

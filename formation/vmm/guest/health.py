@@ -15,6 +15,8 @@ from formation.pack.guest import AGENT_PROGRAM
 
 # A check costs an emulated guest tens of milliseconds.
 START_INTERVAL_S = 1.0
+# Most services are healthy just after they have opened their ports. The pause grows from this to `START_INTERVAL_S`.
+FIRST_INTERVAL_S = 0.25
 # After the start period, the pause grows to this share of the time since, up to the check's interval.
 LATE_INTERVAL_SHARE = 0.1
 
@@ -30,11 +32,11 @@ class Health(StrEnum):
 class HealthTracker:
     """Tracks the health of one VM process's service."""
 
-    __slots__ = ("_check", "_counts_at_s", "_failed_count", "_has_passed", "_late_at_s", "state")
+    __slots__ = ("_check", "_counts_at_s", "_failed_count", "_has_passed", "_late_at_s", "_started_at_s", "state")
 
     def __init__(self, check: HealthCheck, *, now_s: float, state: Health = Health.STARTING) -> None:
         """Start tracking. `now_s` is monotonic; `state` is that from before a node restart, a migration or a sleep."""
-        self._check = check
+        self._check, self._started_at_s = check, now_s
         self._late_at_s = now_s + check.start_period_s
         self._counts_at_s = now_s + max(check.start_period_s, check.interval_s)
         self._has_passed = state is Health.HEALTHY
@@ -61,7 +63,8 @@ class HealthTracker:
         """How long to wait before the next check."""
         if self._has_passed:
             return self._check.interval_s
-        return min(max(START_INTERVAL_S, (now_s - self._late_at_s) * LATE_INTERVAL_SHARE), self._check.interval_s)
+        early_s = min(max(FIRST_INTERVAL_S, (now_s - self._started_at_s) / 2), START_INTERVAL_S)
+        return min(max(early_s, (now_s - self._late_at_s) * LATE_INTERVAL_SHARE), self._check.interval_s)
 
 
 def check_program(check: HealthCheck) -> tuple[str, ...]:

@@ -9,7 +9,7 @@ A drain lasts until it is released, or the process exits. A paused guest stays d
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -24,6 +24,7 @@ from formation.core.spec.layout import options_of
 from formation.net.dns.index import Machine, Names, Presence, targets_of
 from formation.net.dns.zone import TTL_MESH_S
 from formation.net.rotation.announcer import Announcer
+from formation.releases import Capability
 from formation.vmm.containers.handle import Container, is_dormant
 from formation.vmm.dependencies import State
 from formation.vmm.eviction import shall_run
@@ -42,9 +43,11 @@ log = structlog.get_logger(__name__)
 DRAIN_S_MAX = 30.0
 # The wait if no other replica serves, because new requests fail meanwhile, or if the guest is unhealthy.
 SHORT_DRAIN_S_MAX = 10.0
-# In a swap with a stand-in, a guest serves for this long after it has left DNS, because other VMs may hold its address. The
-# extra second is for the announcement to arrive.
-CACHED_ANSWER_S = TTL_MESH_S + 1.0
+# Name servers do not acknowledge a drain. This is for its announcement to reach this node's own, and those of other nodes.
+OWN_ANNOUNCEMENT_S = 0.1
+ANNOUNCEMENT_S = 0.5
+# The TTL of mesh addresses before version 0.5.0.
+FORMER_TTL_MESH_S = 5
 # A proxy that reads the Docker API acknowledges no drain. Traefik inspects every container again, and then waits up to 2 s.
 PROXY_RELOAD_S = 15.0
 # How long a replica on a draining node waits for the previous one to serve again: a boot, or a typical migration.
@@ -88,6 +91,8 @@ class TrafficGate:
     """The in-memory state by VM id."""
     spawn_supervised: Callable[..., Any]
     """Starts a background task."""
+    refresh_names: Callable[[BootedVm], Awaitable[None]]
+    """Brings the name server in an app VM up to date."""
 
     def __post_init__(self) -> None:
         self._guests: dict[str, _Guest] = {}
@@ -147,11 +152,20 @@ class TrafficGate:
         if not keeps_running and has_successor and self._may_have_proxy(guest.record):
             await trio.sleep(min(limit_s, PROXY_RELOAD_S))
         elif not keeps_running and any(guest.record.spec.stands_in_for or each.stands_in_for for each in successors):
-            await trio.sleep(min(limit_s, CACHED_ANSWER_S))
+            with trio.move_on_after(limit_s):
+                await self._outlive_answers(guest.vm)
         if not self._published_ports(guest):
             return
         late = await self.announcer.wait_drained(vm_id, limit_s=limit_s if has_successor else min(limit_s, SHORT_DRAIN_S_MAX))
         log.info("vm.drained", vm_id=vm_id, took_ms=round((trio.current_time() - began_s) * 1000), unacknowledged=late)
+
+    async def _outlive_answers(self, vm: BootedVm) -> None:
+        """Wait until no name server gives a drained guest's address, and the last answer with it has expired."""
+        view = self.state.view
+        await trio.sleep(ANNOUNCEMENT_S if len(view.nodes()) > 1 else OWN_ANNOUNCEMENT_S)
+        if isinstance(vm, Container):
+            await self.refresh_names(vm.app.process)
+        await trio.sleep(TTL_MESH_S if view.has_level(Capability.SHORT_MESH_TTL.since) else FORMER_TTL_MESH_S)
 
     def release(self, vm_id: str, *, after_s: float = 0.0) -> None:
         """End a drain, unless the guest is paused."""

@@ -16,9 +16,9 @@ from formation.core.errors import FormationError
 from formation.core.event import VmTrialEnded
 from formation.core.model.sharing import is_growth_rejected
 from formation.core.model.workload.reasons import Reason, parse_reason
-from formation.core.model.workload.trial import REASON_LENGTH_MAX, STABLE_S, TRIAL_TIMEOUT_S_OPEN, Trial
+from formation.core.model.workload.trial import REASON_LENGTH_MAX, TRIAL_TIMEOUT_S_OPEN, Trial
 from formation.core.spec import Desired, VmPhase, VmRecord
-from formation.core.spec.progress import Load, ProgressMeter, start_timeout_s, works_for
+from formation.core.spec.progress import Load, ProgressMeter, stable_s_of, start_timeout_s, works_for
 from formation.core.units import format_duration
 from formation.pack.guest import BUSYBOX_PROGRAM, old_root_path
 from formation.state.change_feed import Level
@@ -51,6 +51,7 @@ class _Progress:
     guest: BootedVm | None = None
     """The process to which `stable_s` refers."""
     booted_ms: int = 0
+    has_worked: bool = False
     failure: str = ""
 
     @property
@@ -91,7 +92,7 @@ class Trials:
                     progress = _Progress(trial=trial)
                 if not progress.failure and self._observer.goal(vm_id) is Goal.RUNNING:
                     self._observe(record, progress)
-                if progress.failure or progress.stable_s >= STABLE_S:
+                if progress.failure or progress.has_worked:
                     await self._end(record, progress)
                 await trio.sleep(POLL_INTERVAL_S)
         finally:
@@ -102,13 +103,13 @@ class Trials:
         spec, runtime, digest = record.spec, self._observer.runtime(record.vm_id), boot_digest(record.spec)
         vm = runtime.live_vm if runtime.vm is not None and runtime.vm.recipe == digest else None
         if vm is not progress.guest:
-            progress.guest, progress.stable_s = vm, 0.0
+            progress.guest, progress.stable_s, progress.has_worked = vm, 0.0, False
         if vm is not None:
             progress.booted_ms = progress.booted_ms or vm.started_ms
         status = (self._state.view.vm(record.vm_id, Level.OBSERVED) or record).status
         is_reported = status.generation == spec.generation
         if is_reported and status.phase is VmPhase.STOPPED and status.exit_status == 0:
-            progress.stable_s = STABLE_S
+            progress.has_worked = True
         elif runtime.setback is not None and runtime.setback.recipe == digest:
             progress.failure, progress.booted_ms = runtime.setback.reason, progress.booted_ms or runtime.setback.booted_ms
         elif is_reported and status.phase in (VmPhase.FAILED, VmPhase.STOPPED):
@@ -119,6 +120,9 @@ class Trials:
             progress.failure = failure
         elif vm is not None and self._is_serving(record, runtime.guest):
             progress.stable_s += POLL_INTERVAL_S
+            # Only the status of this revision shows whether the guest has got its new size.
+            has_passed = _has_passed_check(runtime.guest) and is_reported and status.revision >= progress.trial.revision
+            progress.has_worked = progress.stable_s >= stable_s_of(spec, has_passed_check=has_passed)
         elif self._is_timed(runtime) and not (vm is not None and self._makes_progress(record, progress)):
             progress.waited_s += POLL_INTERVAL_S
             timeout_s = start_timeout_s(spec) if progress.is_open else progress.trial.timeout_s
@@ -177,6 +181,11 @@ def _service_failure(guest: Guest) -> str:
     if (kind := parse_reason(problem)).is_failing or kind is Reason.WORKER_KILLED:
         return problem
     return service.check_error if service.has_passed and service.health is Health.UNHEALTHY else ""
+
+
+def _has_passed_check(guest: Guest) -> bool:
+    """A service also counts as healthy if its check cannot be run."""
+    return isinstance(guest, Running) and guest.service.has_passed
 
 
 def _is_too_small(record: VmRecord) -> bool:

@@ -216,7 +216,12 @@ def _build_context(basis: Basis, storage: Storage, obstacles: Obstacles) -> Life
         secrets=basis.secrets,
         host_devices=basis.host_devices,
         traffic=TrafficGate(
-            state=state, names=names, announcer=announcer, runtimes=runtimes, spawn_supervised=workers.spawn_supervised
+            state=state,
+            names=names,
+            announcer=announcer,
+            runtimes=runtimes,
+            spawn_supervised=workers.spawn_supervised,
+            refresh_names=apps.networks.refresh,
         ),
     )
 

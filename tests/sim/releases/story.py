@@ -207,7 +207,7 @@ def run(case, mutation=None):
 
     async def play(world, user):
         # Waiting is most of what a run costs.
-        patches[0].setattr("formation.vmm.lifecycle.trials.STABLE_S", 3.0)
+        patches[0].setattr("formation.core.spec.progress.APP_STABLE_S", 3.0)
         for module in (rollout, replacement):
             patches[0].setattr(module, "RETURN_WAIT_S", RETURN_WAIT_S)
         if mutation is not None:

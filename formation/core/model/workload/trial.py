@@ -10,6 +10,8 @@ from formation.core.health import HealthCheck
 
 # A service that crashes or turns unhealthy this soon after it became ready has failed. Swarm waits 5 s, and Nomad 10 s.
 STABLE_S = 10.0
+# For an app's service without a health check. With the swap to its stand-in, an update then waits less than 10 s.
+APP_STABLE_S = 7.0
 # Enough for the first boot of a cloud image under emulation, and less than the 5 minutes for which commands wait.
 TRIAL_TIMEOUT_S_DEFAULT = 240
 TRIAL_TIMEOUT_S_MAX = 86_400

@@ -31,7 +31,7 @@ from formation.vmm.plan import Goal, next_step
 
 log = structlog.get_logger(__name__)
 
-# Each level of an app's dependencies adds up to this much to its start.
+# For what raises no event here, such as the start of a dependency on another node.
 POLL_S = 0.25
 # Each check of a folder reads the host's mounts.
 FOLDER_POLL_S = 2.0
@@ -86,7 +86,11 @@ class DependencyGate:
                     with suppress(ReportError):
                         self._report(current, reason)
                         reported = reason
-                await trio.sleep(FOLDER_POLL_S if missing else POLL_S)
+                if missing:
+                    await trio.sleep(FOLDER_POLL_S)
+                else:
+                    with trio.move_on_after(POLL_S):
+                        await self._traffic.announcer.wait_change()
         finally:
             runtime.dependency_wait = ""
         if reported:

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from formation.core.health import HealthCheck
-from formation.vmm.guest.health import START_INTERVAL_S, Health, HealthTracker, check_program
+from formation.vmm.guest.health import FIRST_INTERVAL_S, START_INTERVAL_S, Health, HealthTracker, check_program
 
 CHECK = HealthCheck(port=80, interval_s=10, retries=3, start_period_s=60)
 
@@ -24,7 +24,7 @@ def test_service_that_never_passes_becomes_unhealthy() -> None:
 
 def test_frequent_checks_before_the_first_success_do_not_use_up_the_retries() -> None:
     tracker, now_s = HealthTracker(HealthCheck(port=80, interval_s=30, start_period_s=0), now_s=0), 0.0
-    assert [tracker.pause_s(at_s) for at_s in (0, 50, 5000)] == [START_INTERVAL_S, 5, 30]
+    assert [tracker.pause_s(at_s) for at_s in (0, 1, 5, 50, 5000)] == [FIRST_INTERVAL_S, 0.5, START_INTERVAL_S, 5, 30]
     while not tracker.note(is_healthy=False, now_s=now_s):
         now_s += tracker.pause_s(now_s)
     assert 90 <= now_s < 110

@@ -199,6 +199,9 @@ async def check_worker_with_an_unused_port(app):
     worker = await app.run("worker", script, expose=((80, "tcp"),), may_be_worker=True)
     assert worker.agent.problem == "the service does not listen on its exposed port 80"
     await app.remove("worker")
+    checked = await app.run("checked", "exec sleep 1000", expose=((80, "tcp"),), has_health_check=True)
+    assert not checked.agent.problem
+    await app.remove("checked")
 
 
 async def check_the_hosts_programs(app):
