@@ -9,7 +9,9 @@ from formation.client.keystore import Signer
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, HostError, UnavailableError
 from formation.core.event.workflows import WorkflowEnded, WorkflowSaved, WorkflowStarted
+from formation.core.model.workload.gate import Gate
 from formation.core.model.workload.workflow import Scope, update_name
+from formation.vmm.service.gate import DRAIN_PROGRAM
 from tests.sim.nodes.plan import APP
 from tests.sim.test_app_backups import play
 from tests.unit.node.nodes import USER, eventually
@@ -76,3 +78,21 @@ def test_a_schedule_waits_for_the_gate():
         await eventually(runs, 10)
 
     play(story, is_deployed=False)
+
+
+def test_a_gate_holds_new_connections_while_the_guest_ends_the_present_ones():
+    async def story(world, user, do):
+        vm, gates = world.processes("db")[0].vm, []
+        run = vm.agent.run
+
+        async def note_gate(arguments, **options):
+            gates.extend([vm.gate] if arguments == DRAIN_PROGRAM else [])
+            return await run(arguments, **options)
+
+        vm.agent.run = note_gate
+        await do(close)
+        await do(confirm)
+        assert (gates, vm.gate) == ([Gate.DRAINING], Gate.CLOSED)
+        await do(end)
+
+    play(story)

@@ -193,7 +193,12 @@ def make_boundary_policy(vms: Collection[VmRecord], *, here: Collection[str], ga
     elements: set[Element] = set()
     for vm in (each for each in vms if each.vm_id in here):
         gate = gate_of(vm, gates)
-        sets = {"sealed": vm.spec.is_sealed, "gated": gate is not Gate.OPEN, "calling": gate is Gate.OUTBOUND_ONLY}
+        sets = {
+            "sealed": vm.spec.is_sealed,
+            "held": gate is not Gate.OPEN,
+            "gated": gate.is_closed,
+            "calling": gate is Gate.OUTBOUND_ONLY,
+        }
         if vm.spec.app is None or not any(sets.values()):
             continue
         app = (each for each in vms if each.owner == vm.owner and each.spec.app and each.spec.app.app == vm.spec.app.app)
@@ -380,10 +385,12 @@ def _write_family(family: _Family, *, tunnel: str) -> str:
   set asked{v} {{ type {address} . inet_service . {address} . inet_service; {expiring} }}
   set asking{v} {{ type {address}; {expiring} }}
   set sealed{v} {{ type {address}; }}
+  set held{v} {{ type {address}; }}
   set gated{v} {{ type {address}; }}
   set calling{v} {{ type {address}; }}
   set inside{v} {{ type {address} . {address}; }}
   chain boundary{v} {{
+    {daddr} @held{v} {daddr} . {saddr} != @inside{v} tcp flags & (syn | ack) == syn drop
     {saddr} @gated{v} {saddr} . {daddr} != @inside{v} jump from_gated{v}
     {daddr} @gated{v} {daddr} . {saddr} != @inside{v} jump to_gated{v}
     # The groups already keep a sealed VM from others, but it would wait for its timeout.
@@ -458,6 +465,7 @@ def _write_family(family: _Family, *, tunnel: str) -> str:
   }}
   chain from_node{v} {{
     oifname "{TAP_PREFIX}*" tcp flags & rst == rst accept
+    {daddr} @held{v} tcp flags & (syn | ack) == syn drop
     {daddr} @gated{v} drop
     oifname "{TAP_PREFIX}*" {HAS_OPTION} accept
     {saddr} @own{v} {daddr} . tcp dport @published{v} accept

@@ -70,7 +70,7 @@ def _chains(patch: Patch, *, mbit: int, may_reject: bool) -> str:
 
 
 def _inbound_gate(gate: Gate) -> str:
-    if gate is Gate.OPEN:
+    if not gate.is_closed:
         return ""
     rules = [_NEIGHBOURS, "udp sport 67 udp dport 68 return"]
     if gate is Gate.OUTBOUND_ONLY:
@@ -79,7 +79,7 @@ def _inbound_gate(gate: Gate) -> str:
 
 
 def _outbound_gate(gate: Gate, *, may_reject: bool) -> str:
-    if gate is Gate.OPEN:
+    if not gate.is_closed:
         return ""
     rules = [_NEIGHBOURS, "udp sport 68 udp dport 67 return"]
     if gate is Gate.OUTBOUND_ONLY:

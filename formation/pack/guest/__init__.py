@@ -29,6 +29,7 @@
 | `button.c` | turns the power button into a stop request |
 | `use.c`, `net/listeners.c` | `agent use`: resource usage and listening sockets |
 | `net/sockets.c` | finds sockets in the kernel's tables and in processes |
+| `net/drain.c`, `net/callers.c` | for an update: end the clients' connections; find the containers that call the outside |
 | `net/connect.c` | `agent connect`: whether a port responds |
 | `net/resolver.c`, `net/answers.c` | the guest's name server on 127.0.0.11 |
 | `net/redirect.c` | gives packets to sockets that are bound to another port or address |

@@ -1,17 +1,22 @@
 """Applies the gates of `formation.core.model.workload.gate` to the VMs that already run on this node.
 
 A new process or interface needs nothing from here, because the hypervisor and the mesh read the gates before its guest runs.
+
+A gate first holds only new connections, while the app VM ends the present ones between two requests.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 
 import structlog
 import trio
 
 from formation.core.errors import FormationError, HostError
 from formation.core.model.workload.gate import Gate, Gates, gate_of, gates_of
+from formation.pack.guest import AGENT_PROGRAM
+from formation.vmm.hypervisor.interface import BootedVm
 from formation.vmm.lifecycle.context import LifecycleContext
 
 log = structlog.get_logger(__name__)
@@ -19,6 +24,9 @@ log = structlog.get_logger(__name__)
 # A runner does not wait for this, because its request for a confirmation applies the gates too.
 POLL_S = 1.0
 RETRY_S = 5.0
+# The guest gives up after 3 s. One before version 0.5.0 fails at once, and the gate then cuts its connections.
+DRAIN_TIMEOUT_S = 5.0
+DRAIN_PROGRAM = (AGENT_PROGRAM, "router", "drain")
 
 
 class GateKeeper:
@@ -26,7 +34,10 @@ class GateKeeper:
 
     def __init__(self, context: LifecycleContext, apply_firewalls: Callable[[], Awaitable[None]]) -> None:
         self._state, self._hypervisor, self._apply_firewalls = context.state, context.hypervisor, apply_firewalls
+        self._runtimes = context.observer.runtimes
         self._lock = trio.Lock()
+        self._drained: set[tuple[str, str]] | None = None
+        """The apps whose gates may close. None until the first reading: the gates of that may be closed already."""
         self._applied: Gates = {}
         self._seen: Gates = {}
         self._serial = 0
@@ -38,7 +49,7 @@ class GateKeeper:
     def is_closed(self, vm_id: str) -> bool:
         """Whether this node has closed the gate of a VM's app."""
         record = self._state.view.vm(vm_id)
-        return record is not None and gate_of(record, self._applied) is not Gate.OPEN
+        return record is not None and gate_of(record, self._applied).is_closed
 
     async def run(self) -> None:
         """Follow the workflows until cancelled."""
@@ -53,11 +64,29 @@ class GateKeeper:
     async def apply(self) -> None:
         """Return when the gates of the present state are in force. Raises `HostError` after applying all that it can."""
         async with self._lock:
-            gates, serial = self.wanted_gates(), self._serial
-            if serial != self._applied_serial:
-                await self._apply_all()
-                self._applied, self._applied_serial = gates, serial
-                log.debug("app.gates_applied", closed=sorted(app for _, app in gates))
+            while draining := {app for app, gate in self.wanted_gates().items() if gate is Gate.DRAINING}:
+                # The same error returns when the gates close.
+                with suppress(HostError):
+                    await self._apply_changes()
+                await self._drain(draining)
+            await self._apply_changes()
+
+    async def _apply_changes(self) -> None:
+        gates, serial = self.wanted_gates(), self._serial
+        if serial != self._applied_serial:
+            await self._apply_all()
+            self._applied, self._applied_serial = gates, serial
+            log.debug("app.gates_applied", closed=sorted(app for _, app in gates))
+
+    async def _drain(self, apps: Collection[tuple[str, str]]) -> None:
+        async with trio.open_nursery() as nursery:
+            for vm_id, runtime in self._runtimes.items():
+                record, vm = self._state.view.vm(vm_id), runtime.live_vm
+                if record is None or record.spec.app is None or vm is None or vm.is_paused or runtime.is_asleep:
+                    continue
+                if record.spec.is_app_vm and (record.owner, record.spec.app.app) in apps:
+                    nursery.start_soon(_end_connections, vm)
+        self._drained = {*(self._drained or ()), *apps}
 
     async def _apply_all(self) -> None:
         failures = []
@@ -74,7 +103,10 @@ class GateKeeper:
 
     def wanted_gates(self) -> Gates:
         """Return the gates of the present state. Whoever applies them must read them here."""
-        if (gates := gates_of(self._state.view.workflows())) != self._seen:
+        closed = gates_of(self._state.view.workflows())
+        self._drained = set(closed) if self._drained is None else self._drained.intersection(closed)
+        gates = {app: gate if app in self._drained else Gate.DRAINING for app, gate in closed.items()}
+        if gates != self._seen:
             self._seen, self._serial = gates, self._serial + 1
         return gates
 
@@ -84,3 +116,8 @@ class GateKeeper:
             # A deleted VM is woken to shut down, and its app is no longer known.
             return Gate.OUTBOUND_ONLY if gates else Gate.OPEN
         return gate_of(record, gates)
+
+
+async def _end_connections(app_vm: BootedVm) -> None:
+    with suppress(FormationError, trio.TooSlowError):
+        await app_vm.agent.run(DRAIN_PROGRAM, timeout_s=DRAIN_TIMEOUT_S)

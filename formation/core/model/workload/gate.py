@@ -18,9 +18,16 @@ class Gate(StrEnum):
     """Which connections may cross an app's boundary. Its own services always reach each other."""
 
     OPEN = "open"
+    DRAINING = "draining"
+    """New ones from outside wait, and the others go on. A node passes through this before it closes a gate."""
     OUTBOUND_ONLY = "outbound-only"
     CLOSED = "closed"
     """None may, because a tunnel such as cloudflared brings requests in over an outbound connection."""
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether no client can reach the app."""
+        return self in (Gate.OUTBOUND_ONLY, Gate.CLOSED)
 
 
 Gates = Mapping[tuple[str, str], Gate]

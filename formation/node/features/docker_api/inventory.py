@@ -12,6 +12,7 @@ import trio
 from formation.core.errors import ConflictError, FormationError
 from formation.core.linux.architecture import NATIVE
 from formation.core.model.workload.container import docker_id
+from formation.core.model.workload.gate import gates_of
 from formation.core.spec import VmPhase, VmRecord
 from formation.core.spec.lan import is_on_host_network
 from formation.core.units import MIB
@@ -20,7 +21,7 @@ from formation.net.dns.docker_names import DockerNames, project_app
 from formation.node.features.docker_api.documents import Host
 from formation.node.features.docker_api.events import Event, events_between
 from formation.node.features.docker_api.labels import LabelCache
-from formation.node.features.docker_api.listing import Container, Service, list_containers
+from formation.node.features.docker_api.listing import Container, Service, list_containers, with_gated
 from formation.node.features.docker_api.sources import Sources
 from formation.node.features.docker_api.visibility import Labels, are_complete, is_in_view, node_of
 
@@ -100,7 +101,14 @@ class Inventory:
         """Return a value that changes whenever the list may."""
         view, scopes = self._local.state.view, self._scopes
         addresses = [view.guest_ipv4_address(each.vm_id) for each in self._records], self._private_addresses()
-        return view.vms(), scopes.names.serial, scopes.networks.serial, self._labels.serial, addresses
+        return (
+            view.vms(),
+            scopes.names.serial,
+            scopes.networks.serial,
+            self._labels.serial,
+            addresses,
+            gates_of(view.workflows()),
+        )
 
     def _update(self) -> None:
         view = self._local.state.view
@@ -109,7 +117,8 @@ class Inventory:
         self._labels.follow(self._records)
         by_name = {each.spec.name: each for each in self._records}
         services = [self._describe(each, namespace=by_name.get(network_of(each), each)) for each in self._records]
-        before, self.containers = self.containers, list_containers(services)
+        before = self.containers
+        self.containers = with_gated(list_containers(services), before, gates_of(view.workflows()))
         if self.ready.is_set() and (events := list(events_between(before, self.containers, now_ns=self._local.clock.now_ns()))):
             self._events += events
             self.event_count += len(events)

@@ -7,6 +7,7 @@ Rules:
 3. A replica has no address while it does not serve and another one does, because some proxies ignore health.
 4. A service counts as running if its status or its node says so. The node says nothing while it restarts, and the status is
    late without a quorum. A sleeping service runs, because a request wakes it.
+5. An app behind an update's gate stays as it was, because a proxy would refuse the requests that are meant to wait.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from formation.core.model.workload.container import docker_id
+from formation.core.model.workload.gate import Gates, gate_of
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.spec import VmPhase, VmRecord
 from formation.core.spec.layout import options_of
@@ -79,7 +81,18 @@ def list_containers(services: Sequence[Service]) -> dict[str, Container]:
     found: list[Container] = []
     for group in groups.values():
         found += _containers_of(group, ids)
-    return {each.id: each for each in sorted(found, key=lambda each: (-each.record.created_ms, each.id))}
+    return _by_id(found)
+
+
+def with_gated(listed: Mapping[str, Container], before: Mapping[str, Container], gates: Gates) -> dict[str, Container]:
+    """Return a list in which the running containers of the apps behind these gates are those of the list before."""
+    kept = [each for each in before.values() if each.is_running and gate_of(each.record, gates).is_closed]
+    names = {each.name for each in kept}
+    return _by_id([*kept, *(each for each in listed.values() if each.name not in names)])
+
+
+def _by_id(containers: Iterable[Container]) -> dict[str, Container]:
+    return {each.id: each for each in sorted(containers, key=lambda each: (-each.record.created_ms, each.id))}
 
 
 def network_names(containers: Iterable[Container]) -> list[str]:

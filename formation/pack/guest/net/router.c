@@ -4,6 +4,8 @@
  *   renew NUMBER          replace a namespace that no container is in, with its closing connections and its settings
  *   list                  print `mesh` if the VM has that interface, and the first words of the plan's `container` lines
  *   clients               print the address of each client that is connected to a container from outside the VM
+ *   drain                 end those connections (drain.c)
+ *   watch, callers        find the containers that try to reach the outside (callers.c)
  *   ports NUMBER ...      `agent ports` in a namespace
  *   lan NUMBER            print the LAN addresses and the listeners of a namespace
  *   loopback NUMBER ...   relay ports of its loopback address
@@ -133,23 +135,29 @@ static int list_containers(void) {
 }
 
 static struct lines clients_plan;
+static client_visitor *visit_outside_client;
 
 /* The VM answers address resolution for exactly its containers' addresses. */
-static void print_if_outside(const char *address) {
+static void visit_if_outside(const char *address, unsigned long inode) {
     char line[128];
     for (int interface = 0; interface < 2; interface++) {
         snprintf(line, sizeof line, "neighbour 0 %s eth%d", address, interface);
         if (has_line(&clients_plan, line)) return;
     }
-    puts(address);
+    visit_outside_client(address, inode);
 }
 
-static int list_clients(void) {
+static void find_outside_clients(client_visitor *found) {
     unsigned number;
+    visit_outside_client = found;
     clients_plan = read_lines(fopen(ROUTER_PLAN, "re"));
     for (size_t i = 0; i < clients_plan.count; i++)
-        if (sscanf(clients_plan.ordered[i], "namespace %u", &number) == 1 && visit_namespace(number)) find_clients(print_if_outside);
-    return 0;
+        if (sscanf(clients_plan.ordered[i], "namespace %u", &number) == 1 && visit_namespace(number)) find_clients(visit_if_outside);
+}
+
+static void print_client(const char *address, unsigned long inode) {
+    (void)inode;
+    puts(address);
 }
 
 static int resolve(unsigned number, const char *node) {
@@ -164,7 +172,10 @@ int manage_router(int count, char **arguments) {
     if (!strcmp(verb, "apply")) return apply_plan();
     if (!strcmp(verb, "renew") && count > 1) return renew(atoi(arguments[1]));
     if (!strcmp(verb, "list")) return list_containers();
-    if (!strcmp(verb, "clients")) return list_clients();
+    if (!strcmp(verb, "clients")) return find_outside_clients(print_client), 0;
+    if (!strcmp(verb, "drain")) return drain_clients(find_outside_clients);
+    if (!strcmp(verb, "watch")) return watch_callers();
+    if (!strcmp(verb, "callers")) return print_callers();
     if (!strcmp(verb, "lan") && count > 1) return visit_namespace(atoi(arguments[1])) ? print_lan() : 0;
     if (!strcmp(verb, "loopback") && count > 1) return relay_loopback(atoi(arguments[1]), arguments + 2);
     if (count < 3 || !visit_namespace(atoi(arguments[1]))) return 2;

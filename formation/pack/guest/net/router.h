@@ -6,6 +6,7 @@
 #include <stdint.h>
 
 #include "../agent.h"
+#include "sockets.h"
 
 /* Has the plan, and a directory for each namespace, which is the `home` of its name server. */
 #define ROUTER_DIRECTORY RUNTIME "/network"
@@ -19,6 +20,12 @@
 
 /* `agent router …`; returns the exit status. */
 int manage_router(int count, char **arguments);
+
+/* ---- drain.c, callers.c; these return an exit status too */
+
+int drain_clients(void (*find_outside_clients)(client_visitor *));
+int watch_callers(void);
+int print_callers(void);
 
 /* ---- router_steps.c */
 

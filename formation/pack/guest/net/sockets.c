@@ -37,24 +37,26 @@ unsigned long identify_udp_sockets(uint32_t address) {
     return sum_inodes("/proc/net/udp", address) + sum_inodes("/proc/net/udp6", address);
 }
 
-static void find_clients_in(const char *path, int family, void (*found)(const char *address)) {
+static void find_clients_in(const char *path, int family, client_visitor *found) {
     char line[256], digits[33], text[INET6_ADDRSTRLEN];
     uint8_t served[(UINT16_MAX + 1) / 8] = {0};
     unsigned port, state;
+    unsigned long inode;
     FILE *file = fopen(path, "re");
     while (file && fgets(line, sizeof line, file)) {
         uint32_t address[4] = {0};
-        if (sscanf(line, " %*d: %*[0-9A-F]:%4x %32[0-9A-F]:%*x %x", &port, digits, &state) != 3) continue;
+        if (sscanf(line, " %*d: %*[0-9A-F]:%4x %32[0-9A-F]:%*x %x %*s %*s %*s %*s %*s %lu", &port, digits, &state, &inode) != 4)
+            continue;
         if (state == TCP_LISTEN_STATE) served[port / 8] |= 1 << port % 8;
         if (state != TCP_ESTABLISHED_STATE || !(served[port / 8] & 1 << port % 8)) continue;
         sscanf(digits, "%8x%8x%8x%8x", address, address + 1, address + 2, address + 3);
         inet_ntop(is_mapped(address) ? AF_INET : family, is_mapped(address) ? address + 3 : address, text, sizeof text);
-        if (strcmp(text, "::1") && strncmp(text, "127.", 4)) found(text);
+        if (strcmp(text, "::1") && strncmp(text, "127.", 4)) found(text, inode);
     }
     if (file) fclose(file);
 }
 
-void find_clients(void (*found)(const char *address)) {
+void find_clients(client_visitor *found) {
     find_clients_in("/proc/net/tcp", AF_INET, found);
     find_clients_in("/proc/net/tcp6", AF_INET6, found);
 }

@@ -17,8 +17,10 @@ enum {
 /* Whether an IPv6 address stands for the IPv4 address in its last word. */
 static inline bool is_mapped(const uint32_t address[4]) { return !address[0] && !address[1] && address[2] == htonl(0xFFFF); }
 
-/* Pass on the remote address of each open TCP connection to a listener, except on the loopback interface. */
-void find_clients(void (*found)(const char *address));
+/* Takes a connection's remote address, and its socket's inode: 0 until it has been accepted. */
+typedef void client_visitor(const char *address, unsigned long inode);
+/* Pass on each open TCP connection to a listener, except on the loopback interface. */
+void find_clients(client_visitor *found);
 /* A number that changes with the unconnected UDP sockets on this address; 0 if there are none. */
 unsigned long identify_udp_sockets(uint32_t address);
 /* Pass on a copy of each socket of each process. */

@@ -45,6 +45,10 @@ def set_gate(vm_dir: Path, gate: Gate) -> None:
             for sock in filter(_is_published, _sockets(processes)):
                 unblock(sock)
             (vm_dir / GATED_FILE).unlink(missing_ok=True)
+        elif processes and gate is Gate.DRAINING:
+            (vm_dir / GATED_FILE).touch()
+            for sock in filter(_is_published, _sockets(processes)):
+                block(sock)
         elif processes:
             (vm_dir / GATED_FILE).touch()
             _suspend_egress(vm_dir, is_suspended=gate is Gate.CLOSED)

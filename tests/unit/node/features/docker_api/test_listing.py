@@ -13,6 +13,7 @@ from formation.core.health import HealthCheck
 from formation.core.model.secret import Secrets, private_secret
 from formation.core.model.workload.container import ContainerOptions, docker_id
 from formation.core.model.workload.docker_names import ProjectNames
+from formation.core.model.workload.gate import Gate
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.host.relayed_ports import RelayedPorts
 from formation.core.model.workload.member import AppMember
@@ -21,7 +22,7 @@ from formation.core.spec import PortMap, VmPhase, VmStatus
 from formation.net.dns.index import Presence
 from formation.node.features.docker_api.documents import Host, summary
 from formation.node.features.docker_api.events import events_between
-from formation.node.features.docker_api.listing import Service, list_containers
+from formation.node.features.docker_api.listing import Service, list_containers, with_gated
 from formation.node.features.docker_api.log_frames import STDERR, STDOUT, LogFrames
 from formation.node.features.docker_api.query import CONTAINER_FILTERS, Query
 from formation.node.features.docker_api.visibility import Labels, are_complete
@@ -142,3 +143,10 @@ def test_each_line_of_a_log_is_one_frame_however_it_arrives():
     assert framed(LOG, is_raw=True, until_ms=2000) == b"one\ntwo\n"
     assert framed(LOG, is_raw=True, streams=[STDERR], has_timestamps=True) == b"1970-01-01T00:00:02.000000000Z two\n"
     assert framed(LOG + b" x" * 20_000, 999, is_raw=True) == b"one\ntwo\nend" + b" x" * 20_000
+
+
+def test_a_proxy_keeps_its_route_while_an_update_holds_the_requests():
+    before, stopped = list_containers([service()]), list_containers([service(presence=DOWN, phase="stopped")])
+    gates = {(service().record.owner, "shop"): Gate.CLOSED}
+    assert with_gated(stopped, before, gates) == with_gated({}, before, gates) == before
+    assert with_gated(stopped, before, {}) == with_gated(stopped, {}, gates) == stopped != before
