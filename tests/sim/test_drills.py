@@ -143,6 +143,23 @@ def test_bad_data_is_told_apart_from_an_app_that_cannot_start_sealed(tmp_path, f
     play(story)
 
 
+@pytest.mark.parametrize(("is_any_data", "outcome"), [(False, "failed"), pytest.param(True, "passed", marks=deep)])
+def test_a_backup_must_serve_the_ports_of_the_app_unless_no_clone_does(tmp_path, is_any_data, outcome):
+    async def story(world, _, do):
+        def move_port(rows):
+            if is_any_data or later.isdisjoint(rows):
+                world.processes(CLONE_DB)[0].model.env["DEFECT"] = "other-port"
+            return False
+
+        await back_up(do, tmp_path, "usb")
+        later = await more_rows(world)
+        watch_clones(world, move_port)
+        row = await drill(do)
+        assert (row["outcome"], "db:80 gives no response" in row["cause"]) == (outcome, not is_any_data), row
+
+    play(story)
+
+
 @deep
 def test_a_database_that_listens_before_it_gives_up_does_not_pass(tmp_path):
     async def story(world, _, do):

@@ -54,6 +54,7 @@ def clone_target(name: str, target: Target, *, homes: Mapping[str, str] | None =
         networks=networks_of(services),
         succeeded=target.succeeded,
         stopped=target.stopped,
+        watched=target.watched,
         sends=tuple(map(names.send, target.sends)),
         notes=tuple(notes),
     )

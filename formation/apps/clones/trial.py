@@ -66,7 +66,7 @@ def try_clone(
             journal.save("plan", plan)
         create_clone(turn, clone, plan.request(target), journal=journal.part("rollout"))
         before_judging()
-        return judge(clone, beat=turn.beat)
+        return judge(clone, watched=target.watched, beat=turn.beat)
     except FormationError as exc:
         if isinstance(exc, TRANSIENT_ERRORS) and turn.may_retry:
             raise
@@ -89,7 +89,7 @@ def try_clone_from_client(
         plan = _Trial(session, clone, report, nodes=nodes, timeout_s=timeout_s).plan(target, None)
         schedule_expiry(clone, LIFETIME_S, plan.homes.values())
         start_clone(clone, report, plan, target)
-        return judge(clone)
+        return judge(clone, watched=target.watched)
     except FormationError as exc:
         return judge_error(clone, exc)
 

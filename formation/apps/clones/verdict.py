@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection
 from enum import StrEnum
 
 import msgspec
 
-from formation.apps.clones.data import present_release
-from formation.apps.clones.target import routed_ports
-from formation.apps.engine.http_status import AnswerKind, probe_http
-from formation.apps.engine.progress import Reporter
+from formation.apps.clones.ports import port_statuses, silent_ports
+from formation.apps.clones.watch import await_steady, crashed_services
 from formation.apps.engine.session import AppSession
-from formation.apps.engine.waiting import STEADY_S, ServiceError, Waiter
+from formation.apps.engine.waiting import ServiceError
 from formation.apps.planning.observed import Observed, ObservedVm
 from formation.core.errors import FormationError
 from formation.core.model.workload.reasons import (
@@ -27,12 +25,9 @@ from formation.core.model.workload.reasons import (
 from formation.core.own_names import own_name
 from formation.core.spec import Desired, VmPhase
 
-NOT_HTTP = 0
-"""The status of a port that accepts connections, but speaks another protocol."""
 # A proxy answers with 502 until the service behind it has started.
 ANSWER_WAIT_S = 60.0
 POLL_S = 2.0
-_SERVER_ERROR = 500
 _CAUSE_LENGTH_MAX = 300
 _BEFORE_BOOT = (VmPhase.PENDING, VmPhase.PLACING, VmPhase.FETCHING, VmPhase.ATTACHING)
 _MACHINE_REASONS = (Reason.CANNOT_RESTORE, Reason.BARRED, Reason.STALLED, Reason.LAPSED)
@@ -58,20 +53,18 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     node: str = ""
     """The names of the clone's nodes."""
     statuses: dict[str, int | None] = {}
-    """As from `http_statuses`."""
+    """As from `port_statuses`."""
     details: str = ""
     """The end of the failed service's log. It may contain secrets, so it must not be stored."""
 
 
-def judge(session: AppSession, *, beat: Callable[[], None] = lambda: None) -> Verdict:
-    """Watch a clone that has started. Raises `ServiceError` if a service does not stay up."""
-    await_steady(session, beat)
+def judge(session: AppSession, *, watched: Collection[str] = (), beat: Callable[[], None] = lambda: None) -> Verdict:
+    """Watch a clone that has started. Raises `ServiceError` if a service does not stay up, or a `watched` one crashes."""
+    await_steady(session, watched=set(watched) - crashed_services(session.observe()), beat=beat)
     deadline_s = time.monotonic() + ANSWER_WAIT_S
-    statuses = http_statuses(session)
-    while time.monotonic() < deadline_s and any(each is None or each >= _SERVER_ERROR for each in statuses.values()):
+    while silent_ports(statuses := port_statuses(session)) and time.monotonic() < deadline_s:
         beat()
         time.sleep(POLL_S)
-        statuses = http_statuses(session)
     node = _node_names(session.observe())
     if statuses and all(each is None for each in statuses.values()):
         cause = f"nothing answers on {', '.join(statuses)}"[:_CAUSE_LENGTH_MAX]
@@ -105,45 +98,6 @@ def machine_fault(observed: Observed) -> str:
         if vm.spec.desired is Desired.RUNNING and _lacks_machine(vm):
             return f"{own_name(vm.spec.name)} could not run: {vm.reason or vm.phase}"
     return ""
-
-
-def http_statuses(session: AppSession) -> dict[str, int | None]:
-    """Request `/` on each port at which an app is reached. Return the statuses by `SERVICE:PORT`; None: no answer."""
-    statuses: dict[str, int | None] = {}
-    for service, vm, port in _entrances(session.observe()):
-        statuses[f"{service}:{port}"] = _status(session, vm, port) if vm.phase is VmPhase.RUNNING else None
-    return statuses
-
-
-def _status(session: AppSession, vm: ObservedVm, port: int) -> int | None:
-    answer = probe_http(session, vm.record.vm_id, port)
-    return {AnswerKind.HTTP: answer.status, AnswerKind.NOT_HTTP: NOT_HTTP}.get(answer.kind)
-
-
-def _entrances(observed: Observed) -> Iterator[tuple[str, ObservedVm, int]]:
-    for service in present_release(observed).services:
-        vms = [vm for vm in observed.members(service.name) if _is_lasting(vm)]
-        if not vms:
-            continue
-        published = {each.guest_port for each in service.spec.host_ports if each.transport == "tcp"}
-        for port in sorted(published.union(routed_ports(service))):
-            yield service.name, vms[0], port
-
-
-def _is_lasting(vm: ObservedVm) -> bool:
-    return vm.spec.desired is Desired.RUNNING and vm.spec.job is None and not vm.is_standby
-
-
-def await_steady(session: AppSession, beat: Callable[[], None] = lambda: None) -> None:
-    """Raise `ServiceError` unless the services stay up. A database counts as started before it has read its files."""
-    waiter = Waiter(session, Reporter(None), None)
-    waiter.stable_s = STEADY_S
-    waiter.poll()
-    waits = [waiter.ready(vm.spec) for vm in session.observe().members() if _is_lasting(vm)]
-    while waits := [wait for wait in waits if next(wait, None) is not None]:
-        beat()
-        time.sleep(POLL_S)
-        waiter.poll()
 
 
 def _lacks_machine(vm: ObservedVm) -> bool:

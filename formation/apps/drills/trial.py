@@ -10,7 +10,6 @@ import time
 from base64 import b64decode
 from contextlib import suppress
 from functools import partial
-from http import HTTPStatus
 
 import msgspec
 from msgspec.structs import replace
@@ -19,8 +18,9 @@ from formation.api.backups import DrillOutcome
 from formation.api.restores import FETCH_FOR_DRILL
 from formation.apps.clones.data import CloneData, present_release
 from formation.apps.clones.homes import BESIDE_ORIGINAL, NoRoomError, choose_homes
+from formation.apps.clones.ports import Statuses, port_statuses, silent_ports, worse_ports
 from formation.apps.clones.trial import ROOM_WAIT_S, try_clone
-from formation.apps.clones.verdict import Result, Verdict, http_statuses, judge_error
+from formation.apps.clones.verdict import Result, Verdict, judge_error
 from formation.apps.clones.watch import watch_unchecked
 from formation.apps.engine.arrival import DamagedDataError, StalledDataError, await_data, read_progress
 from formation.apps.engine.turn import Turn
@@ -30,10 +30,12 @@ from formation.backup.target.drills import CAUSE_LENGTH_MAX, Drill, Fetched, Fet
 from formation.client.backups.jobs import start_job
 from formation.client.copies.lookup import time_text
 from formation.client.intents import now_ms
-from formation.core.errors import ConflictError
+from formation.core.errors import ConflictError, FormationError
 from formation.core.model.workload.clone import drill_name
 from formation.core.units import format_size
 from formation.core.workflows.journal import Journal
+
+_BACKUP_IS_WORSE = "the app works with its present data, but not with the backup's"
 
 
 def try_backup(turn: Turn, target: str, app: str, *, passed: Drill | None) -> Drill:
@@ -52,12 +54,15 @@ def try_backup(turn: Turn, target: str, app: str, *, passed: Drill | None) -> Dr
         return unverified
     outcome: DrillOutcome = "passed" if verdict.result is Result.HEALTHY else "not run"
     cause, hint = verdict.cause, verdict.hint
+    examine = f"examine it: formation app clone {app} NAME --from {target} --at {time_text(fetched.taken_ms)}"
     if verdict.result is Result.FAILED:
         for line in verdict.details.splitlines():
             turn.report("output", "", line)
         outcome, finding = _blame(turn, app, fetched, passed)
         cause = f"{finding}: {verdict.cause}"
-        hint = f"examine it: formation app clone {app} NAME --from {target} --at {time_text(fetched.taken_ms)}"
+        hint = examine
+    elif verdict.result is Result.HEALTHY and (lost := _lost_port(turn, app, fetched)):
+        outcome, cause, hint = "failed", f"{_BACKUP_IS_WORSE}: {lost}", examine
     return Drill(
         outcome=outcome,
         at_ms=now_ms(),
@@ -119,13 +124,34 @@ def _start(turn: Turn, app: str, fetched: Fetched, data: CloneData | None) -> Ve
     except ServiceError as exc:
         return judge_error(clone, exc)
     # A long recovery may have ended only now.
-    statuses = http_statuses(clone)
-    answering = {port.rpartition(":")[0] for port, status in statuses.items() if _is_answer(status)}
-    for port, status in statuses.items():
-        if port.rpartition(":")[0] not in answering:
-            cause = f"nothing answers on {port}" if status is None else f"{port} answers with HTTP status {status}"
-            return replace(verdict, result=Result.FAILED, cause=cause)
+    if silent := silent_ports(port_statuses(clone)):
+        return replace(verdict, result=Result.FAILED, cause=min(silent.values()))
     return verdict
+
+
+def _live_statuses(turn: Turn, app: str, fetched: Fetched) -> Statuses:
+    """Return what the app serves now, if it runs the backup's release and is awake."""
+    session = turn.session_for(app)
+    observed = session.observe()
+    is_asleep = any(vm.record.status.is_asleep for vm in observed.members())
+    if observed.applied is not None and observed.applied.number == fetched.release.number and not is_asleep:
+        # Its node may be away, or too old to answer a drill.
+        with suppress(FormationError):
+            return port_statuses(session)
+    return {}
+
+
+def _lost_port(turn: Turn, app: str, fetched: Fetched) -> str:
+    """Describe a port on which the backup's clone does worse than the app, and than a clone with the present data."""
+    clone, live = turn.session_for(drill_name(app)), _live_statuses(turn, app, fetched)
+    worse = worse_ports(before=live, after=port_statuses(clone, like=live))
+    if not (worse and fetched.volumes):
+        return ""
+    turn.report("note", app, "trying its present data, to tell a bad backup from a port that needs the network")
+    if _start(turn, app, fetched, None).result is not Result.HEALTHY:
+        return ""
+    anyway = worse_ports(before=live, after=port_statuses(clone, like=live))
+    return next((cause for port, cause in worse.items() if port not in anyway), "")
 
 
 def _check_data(turn: Turn, target: str, app: str, fetched: Fetched, verdict: Verdict) -> Drill | None:
@@ -144,10 +170,6 @@ def _check_data(turn: Turn, target: str, app: str, fetched: Fetched, verdict: Ve
     return None
 
 
-def _is_answer(status: int | None) -> bool:
-    return status is not None and (status < HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.NOT_IMPLEMENTED)
-
-
 def _blame(turn: Turn, app: str, fetched: Fetched, passed: Drill | None) -> tuple[DrillOutcome, str]:
     """Return the outcome for a clone that has failed, and the finding behind it."""
     present = empty = Result.FAILED
@@ -155,7 +177,7 @@ def _blame(turn: Turn, app: str, fetched: Fetched, passed: Drill | None) -> tupl
         turn.report("note", app, "trying its present data, to tell a bad backup from an app that needs the network")
         present = _start(turn, app, fetched, None).result
         if present is Result.HEALTHY:
-            return "failed", "the app works with its present data, but not with the backup's"
+            return "failed", _BACKUP_IS_WORSE
         turn.report("note", app, "trying empty volumes")
         empty = _start(turn, app, fetched, CloneData(taken_ms=now_ms(), volumes=())).result
     data = "the backup's data or its present data" if present is Result.FAILED else "the backup's data"

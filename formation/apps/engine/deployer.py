@@ -78,6 +78,7 @@ class Deployer:
     Args:
       is_first: there is no release to go back to, so services that are late are left to their nodes.
       needs_backups: a required point that fails is an error.
+      watched: see `Target`.
       beat: called often while the deployer works.
     """
 
@@ -89,11 +90,13 @@ class Deployer:
     is_removal: bool = False
     is_first: bool = False
     needs_backups: bool = False
+    watched: frozenset[str] = frozenset()
     beat: Callable[[], None] = lambda: None
     effects: Effects = field(default_factory=Effects)
 
     def __post_init__(self) -> None:
         self._waiter = Waiter(self.session, self.report, self.timeout_s)
+        self._waiter.watched.update(self.watched)
         self._data = DataSteps(self.session, self._waiter, self.report, self.beat, self.effects)
         self._backups = ReleaseBackups(self.session, self.report, self.number, self.beat, self.effects)
         self._poll_took_s = 0.0

@@ -33,6 +33,7 @@ class _Options(msgspec.Struct, frozen=True, kw_only=True):
     restarts_with: dict[str, tuple[str, ...]]
     stopped: frozenset[str]
     started: frozenset[str] = frozenset()
+    watched: frozenset[str] = frozenset()
 
 
 class ReleaseRequest(msgspec.Struct, frozen=True, kw_only=True):

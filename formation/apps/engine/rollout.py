@@ -93,6 +93,7 @@ class Rollout:
             timeout_s=request.timeout_s,
             is_first=request.event is not None and not request.working,
             needs_backups=request.needs_backups,
+            watched=request.options.watched,
             beat=self._beat,
             effects=self._effects,
         )

@@ -24,7 +24,7 @@ from formation.client.vms.waiting import last_lines, read_log_tail
 from formation.compose.graph import reachable
 from formation.core.errors import FormationError
 from formation.core.model.copies import RESTORING
-from formation.core.model.workload.reasons import Reason, parse_reason, reports_fetching, reports_refused_mount
+from formation.core.model.workload.reasons import reports_fetching, reports_refused_mount
 from formation.core.own_names import own_name, with_noun
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.spec.progress import START_TIMEOUT_S, ProgressMeter, stable_s_of, start_timeout_s, works_for
@@ -46,7 +46,6 @@ SOURCE_WAIT_S_MAX = 30 * 86_400.0
 _LOG_TIMEOUT_S = 20.0
 _WITH_GUEST = (VmPhase.BOOTING, VmPhase.RUNNING, VmPhase.PAUSED)
 _ON_THE_WAY = (VmPhase.FETCHING, VmPhase.ATTACHING, VmPhase.BOOTING)
-_ENDED = (Reason.SERVICE_ENDED, Reason.CRASH_LOOP)
 _POWER_DOWN = re.compile(r"\[ *[0-9.]+\] reboot: Power down")
 
 Wait = Iterator[str]
@@ -92,6 +91,9 @@ class Waiter:
         """Whether files were changed. That is an update, but no node knows of a new definition to put on trial."""
         self.failed: set[str] = set()
         """The services that the deployment has given up."""
+        self.watched: set[str] = set()
+        """The services whose first crash is a failure."""
+        self._polled_s = self._polled_before_s = time.monotonic()
         self._awaited: set[str] = set()
         self._logged: set[str] = set()
         self._starting_s: dict[str, float] = {}
@@ -105,6 +107,7 @@ class Waiter:
 
     def poll(self) -> None:
         """Read the VMs again."""
+        self._polled_before_s, self._polled_s = self._polled_s, time.monotonic()
         before, self.vms = self._transfers(), self._session.vms()
         if self._transfers() - before:
             self._fetched_s = time.monotonic()
@@ -243,16 +246,29 @@ class Waiter:
     def _follow(self, vm: ObservedVm, watch: StartWatch) -> None:
         """Record a poll, and show the log of a service that has ended for the first time. A revert shows it anyway."""
         name, now_s = vm.spec.name, time.monotonic()
+        self._check_no_crash(vm)
         watch.note(vm, now_s=now_s)
         self._awaited.add(name)
         if not (watch.is_broken or vm.is_serving or vm.is_waiting or vm.is_standby):
             self._starting_s[name] = now_s
-        if watch.is_failing and parse_reason(vm.reason) in _ENDED and not (vm.is_on_trial or name in self._logged):
+        if watch.is_failing and vm.has_crashed and not (vm.is_on_trial or name in self._logged):
             self._logged.add(name)
             lines = self._log_tail(vm)
             self._report("note", service_of(vm.spec), f"{vm.reason}; its log ends with:" if lines else vm.reason)
             for line in lines:
                 self._report("output", service_of(vm.spec), line)
+
+    def _check_no_crash(self, vm: ObservedVm) -> None:
+        """In a clone, all services start at once, so one may end only because it was quicker than its database."""
+        service = service_of(vm.spec)
+        if service not in self.watched or not vm.has_crashed:
+            return
+        others = (each.spec for each in self._members() if not each.spec.is_app_vm)
+        needed = (each.name for each in others if target_of(vm.spec) not in self._needs_of(each))
+        if vm.spec.clone_of and any(self._starting_s.get(name, -math.inf) >= self._polled_before_s for name in needed):
+            self.watched.remove(service)
+        else:
+            raise self.failure(vm, f"has crashed: {vm.reason}")
 
     def _check_stays_up(self, vm: ObservedVm, watch: StartWatch, *, is_patient: bool) -> None:
         if vm.is_on_trial or not watch.is_failing:

@@ -64,6 +64,11 @@ class ObservedVm:
         return is_failing(self.phase, self.reason)
 
     @property
+    def has_crashed(self) -> bool:
+        """Whether its service has ended within the last minute, and its guest starts it again."""
+        return self.is_current and parse_reason(self.reason) in (Reason.SERVICE_ENDED, Reason.CRASH_LOOP)
+
+    @property
     def retries_first_boot(self) -> bool:
         """Whether it has never run on its node, which waits to try again. `up` may bring what it lacks, such as its image."""
         return parse_reason(self.reason) is Reason.RESTARTING and not (self.record.status.boot_ms or self.is_on_trial)

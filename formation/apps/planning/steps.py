@@ -253,6 +253,8 @@ class Target:
     """Services that are created or updated, but not started."""
     started: frozenset[str] = frozenset()
     """Services that earlier waves of this first release have created, but not awaited."""
+    watched: frozenset[str] = frozenset()
+    """Services whose first crash fails the release, although they get no trial."""
     pending: tuple[str, ...] = ()
     """Services that a wave leaves for later, and `services` therefore lacks."""
     sends: tuple[SendData, ...] = ()

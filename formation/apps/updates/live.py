@@ -6,7 +6,7 @@ import dataclasses
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from formation.apps.backups.partial import partial_target
 from formation.apps.backups.replacement import replace_volumes
 from formation.apps.clones.data import present_data
+from formation.apps.clones.ports import is_lasting
 from formation.apps.engine.deployer import Deployer, SupersededError
 from formation.apps.engine.effects import Effects
 from formation.apps.engine.points import check_has_state, take_points
@@ -22,8 +23,8 @@ from formation.apps.engine.release_backups import ReleaseBackups
 from formation.apps.engine.request import release_request
 from formation.apps.engine.rollout import LAST_RETURN_WAIT_S, RETURN_POLL_S, Rollout
 from formation.apps.engine.turn import Turn
-from formation.apps.planning.lifecycle import plan_stop
-from formation.apps.planning.observed import Observed, service_of
+from formation.apps.planning.lifecycle import plan_start, plan_stop
+from formation.apps.planning.observed import Observed, ObservedVm, service_of
 from formation.apps.planning.steps import Plan, StartVm, Target
 from formation.apps.planning.targets import event_of
 from formation.apps.updates.readiness import whole_target
@@ -35,7 +36,7 @@ from formation.core.event.apps import AppConcluded
 from formation.core.event.volumes import RestoredVolume
 from formation.core.model.workload.workflow import update_name
 from formation.core.own_names import own_name
-from formation.core.spec import VmSpec
+from formation.core.spec import Desired, VmSpec
 from formation.core.workflows.journal import Journal
 
 # After the failover time, for the lease to end and another node to claim it.
@@ -50,6 +51,14 @@ class LiveApp:
     journal: Journal
     number: int
     stopped: Collection[str]
+    _: KW_ONLY
+    changed: frozenset[str]
+    """The services that get new images."""
+    ailing: frozenset[str]
+    """The services that did not work before."""
+    skipped: frozenset[str]
+    """Those of them that need not work afterwards either."""
+    timeout_s: float | None
 
     def is_gated(self) -> bool:
         """Whether the gate is closed. An attempt closes it only before its backup, so it has then been closed ever since."""
@@ -77,7 +86,7 @@ class LiveApp:
             # A stopped VM does not fail over.
             names = (spec.name for spec in lost if spec.failover_s and not spec.job and service_of(spec) not in self.stopped)
             starts = tuple(StartVm(name) for name in names if name in observed.vms)
-            Deployer(session, self.turn.report, number=observed.number).apply(Plan(first=starts))
+            self._apply(Plan(first=starts))
             self.turn.report("waiting", "", f"the machine of {lost[0].name}, which is unreachable", since_s=started_s)
             time.sleep(RETURN_POLL_S)
         raise SupersededError(f"{session.name} was changed by its owner meanwhile")
@@ -87,18 +96,22 @@ class LiveApp:
         if vm_ids := [vm.record.vm_id for vm in self._observe().members() if vm.has_named_disks]:
             check_has_state(take_points(self.turn.session, vm_ids, None))
 
-    def stop(self) -> None:
-        """Stop the services. A service such as Redis writes what it has acknowledged only then."""
+    def stop(self, services: Collection[str] | None = None) -> None:
+        """Stop these services, by default all."""
         observed = self._observe()
-        names = {service_of(vm.spec) for vm in observed.members() if not is_auxiliary(vm.spec)}
-        Deployer(self.turn.session, self.turn.report, number=observed.number).apply(plan_stop(observed, names))
+        self._apply(plan_stop(observed, {service_of(vm.spec) for vm in _members(observed, services)}))
 
-    def back_up(self) -> int:
-        """Save the volumes of the stopped services at one moment, and return the time that selects this backup; 0: none."""
+    def restart(self, services: Collection[str]) -> None:
+        """Start these services again, and wait for them."""
+        if services:
+            self._apply(plan_start(self._observe(), services, is_restart=True, must_run=True))
+
+    def back_up(self, stopped: Collection[str] | None) -> int:
+        """Save the volumes at one moment after `stop`, and return the time that selects this backup; 0: none."""
         session, observed = self.turn.session, self._observe()
         assert observed.applied is not None
-        for vm in observed.members():
-            if vm.node_id and not (vm.has_ended or is_auxiliary(vm.spec)):
+        for vm in _members(observed, stopped):
+            if vm.node_id and not vm.has_ended:
                 raise UnavailableError(f"{own_name(vm.spec.name)} has not stopped", hint="formation status")
         volumes = present_data(session, self.turn.report, observed.applied.services, needs_state=True).volumes
         backups = ReleaseBackups(session, self.turn.report, self.number, self.turn.beat, Effects())
@@ -126,9 +139,15 @@ class LiveApp:
         session.submit(replace(event, after=self.number - 1), session.owner)
 
     def start_new(self) -> None:
-        """Start the recorded release."""
+        """Start the recorded release, and then again each other service that has not survived without the changed ones."""
+        self._start_without_waiting(self.skipped)
         observed = self._observe()
-        self._roll_out(whole_target(observed.releases[-1], observed, self.stopped), observed)
+        target = whole_target(observed.releases[-1], observed, self.stopped)
+        self._roll_out(dataclasses.replace(target, untouched=self.skipped, watched=self.changed), observed)
+        down = (
+            vm for vm in self._observe().members() if is_lasting(vm) and not (vm.is_up or vm.is_serving or vm.has_completed)
+        )
+        self.restart({service_of(vm.spec) for vm in down} - self.skipped - self.changed)
 
     def restore(self) -> list[str]:
         """Stop the services and give the volumes their old data, unless they have it. Return the ids of the replaced disks.
@@ -144,11 +163,18 @@ class LiveApp:
 
     def start_old(self) -> None:
         """Start the release from before the update, whose jobs have succeeded on this data."""
+        unchanged = self.ailing - self.changed
+        self._start_without_waiting(unchanged)
         observed = self._observe()
         assert observed.applied is not None
-        target = whole_target(observed.applied, observed, self.stopped)
+        target = whole_target(observed.applied, observed, {*self.stopped, *self.ailing})
         jobs = frozenset(each.name for each in target.services if each.spec.job and not each.spec.job.schedule)
-        self._roll_out(dataclasses.replace(target, succeeded=jobs - target.stopped), observed)
+        self._roll_out(dataclasses.replace(target, succeeded=jobs - target.stopped, untouched=unchanged), observed)
+        self._start_without_waiting(self.ailing)
+
+    def _start_without_waiting(self, services: Collection[str]) -> None:
+        if vms := [vm for vm in _members(self._observe(), services) if vm.spec.desired is Desired.STOPPED]:
+            self._apply(Plan(first=tuple(StartVm(vm.spec.name) for vm in vms)))
 
     def conclude(self, outcome: Outcome, reason: str) -> None:
         """Record what became of the release, if it was recorded and nobody has superseded it."""
@@ -161,7 +187,11 @@ class LiveApp:
                     session.submit(event, session.owner)
 
     def _roll_out(self, target: Target, observed: Observed) -> None:
-        Rollout(self.turn, release_request(target, observed, None, reverts=False), journal=Journal()).run()
+        request = release_request(target, observed, None, timeout_s=self.timeout_s, reverts=False)
+        Rollout(self.turn, request, journal=Journal()).run()
+
+    def _apply(self, plan: Plan) -> None:
+        Deployer(self.turn.session, self.turn.report, number=self._observe().number, timeout_s=self.timeout_s).apply(plan)
 
     def _placed_backup(self) -> list[RestoredVolume]:
         """Return the backup's volumes, each on the node of its VM, or of its present data, or else of a copy."""
@@ -183,6 +213,12 @@ class LiveApp:
 
     def _observe(self) -> Observed:
         return self.turn.session.observe()
+
+
+def _members(observed: Observed, services: Collection[str] | None) -> list[ObservedVm]:
+    """Return the VMs of these services, or of all."""
+    vms = (vm for vm in observed.members() if not is_auxiliary(vm.spec))
+    return [vm for vm in vms if services is None or service_of(vm.spec) in services]
 
 
 def _holders(observed: Observed) -> list[VmSpec]:

@@ -7,7 +7,7 @@ path leads back; (3) images are blamed only if the present ones pass where they 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from msgspec.structs import replace
@@ -19,6 +19,8 @@ REJECTION_COUNT_MAX = 64
 TEXT_LENGTH_MAX = 300
 # With a short `every`, a lasting fault would otherwise keep the machine busy, or the app without traffic.
 RETRY_PAUSE_MS = 3_600_000
+CRASH = "crash"
+"""The shortfall of a changed service that has crashed. The other checks were then not made."""
 
 
 class Signal(Enum):
@@ -29,6 +31,8 @@ class Signal(Enum):
     """The app's software does not work."""
     FAULT = auto()
     """Something else is in the way, such as a full disk or a lost node."""
+    EXCUSED = auto()
+    """The present version has the same shortfalls in a sealed clone."""
     OVERTAKEN = auto()
     """The owner has changed the app or its workflow."""
 
@@ -42,6 +46,10 @@ class Finding:
     hint: str = ""
     details: str = ""
     """A guest's output. It may contain secrets, so it is never stored."""
+    shortfalls: Mapping[str, str] = field(default_factory=dict)
+    """If the failure may come from the seal alone: its ports, its mounts or `CRASH`, each with a sentence."""
+    is_early: bool = False
+    """A clone's services have not even started."""
 
 
 PASSED = Finding(Signal.PASSED)
@@ -50,7 +58,6 @@ OVERTAKEN = Finding(Signal.OVERTAKEN)
 _AFTER_PASS = {
     Stage.INSPECT: Stage.REHEARSE,
     Stage.REHEARSE: Stage.PREPARE,
-    Stage.COMPARE: Stage.DONE,
     Stage.PREPARE: Stage.BACK_UP,
     Stage.BACK_UP: Stage.APPLY,
     Stage.RESTORE: Stage.RESTART,
@@ -75,9 +82,15 @@ def advance(attempt: Attempt, finding: Finding, *, allows_unrehearsed: bool, now
     """Return an attempt after its stage has ended; None if it is dropped without a result."""
     stage, result, cause = attempt.stage, attempt.result, finding.cause[:TEXT_LENGTH_MAX]
     failed = replace(result, cause=cause, hint=finding.hint[:TEXT_LENGTH_MAX], is_blamed=False)
+    if stage is Stage.REHEARSE:
+        attempt = replace(attempt, shortfalls=dict(finding.shortfalls), has_failed_early=finding.is_early)
     match stage, finding.signal:
         case Stage.HALT, _:
             stage = Stage.RESUME
+        case Stage.RESUME, signal if attempt.is_offline:
+            attempt = replace(attempt, is_offline=False)
+            if signal in (Signal.FAILED, Signal.FAULT):
+                result = replace(failed, ending=Ending.FAILED_LATER, is_blamed=signal is Signal.FAILED)
         case Stage.RESUME, _:
             stage = Stage.WATCH if result.ending is Ending.UPDATED else Stage.DONE
         case Stage.WATCH, Signal.OVERTAKEN | Signal.FAULT:
@@ -92,7 +105,13 @@ def advance(attempt: Attempt, finding: Finding, *, allows_unrehearsed: bool, now
                 stage, result = Stage.PREPARE, Result(digests=result.digests, why_unrehearsed=cause)
             else:
                 stage, result = Stage.DONE, replace(failed, ending=Ending.NOT_REHEARSED)
+        case Stage.COMPARE, Signal.EXCUSED:
+            attempt = replace(attempt, excused=(*attempt.excused, *attempt.shortfalls))
+            stage, result = Stage.REHEARSE if CRASH in attempt.shortfalls else Stage.PREPARE, Result(digests=result.digests)
+        case Stage.COMPARE, Signal.PASSED:
+            stage, result = Stage.DONE, replace(failed, is_blamed=True) if cause else result
         case Stage.APPLY, Signal.PASSED:
+            attempt = replace(attempt, is_offline=not attempt.needs_egress)
             stage, result = Stage.RESUME, replace(result, ending=Ending.UPDATED)
         case Stage.APPLY, signal if attempt.needs_egress:
             stage, result = Stage.RESUME, replace(failed, ending=Ending.FAILED_LATER, is_blamed=signal is Signal.FAILED)
@@ -104,6 +123,22 @@ def advance(attempt: Attempt, finding: Finding, *, allows_unrehearsed: bool, now
             stage, ending = _AFTER_FAILURE[stage]
             result = replace(failed, ending=ending, is_blamed=is_blamed)
     return replace(attempt, stage=stage, result=result, since_ms=now_ms, setback_count=0)
+
+
+def weigh(shortfalls: Mapping[str, str], present: Finding) -> Finding:
+    """Return the end of `COMPARE`, given the shortfalls of the failed rehearsal and the finding about the present version.
+
+    It passes if the new version is to blame. It then has a cause only if the rehearsal's own no longer holds.
+    """
+    if present.signal is not Signal.FAILED:
+        return present
+    if not present.shortfalls:
+        cause = f"its present version does not work in a sealed clone either: {present.cause}"
+        return Finding(Signal.FAILED, cause, "it may need the internet or another app to start", present.details)
+    own = [cause for key, cause in shortfalls.items() if key not in present.shortfalls]
+    if shortfalls and not own:
+        return Finding(Signal.EXCUSED)
+    return PASSED if len(own) == len(shortfalls) else Finding(Signal.PASSED, own[0])
 
 
 def untried(history: History, moved: Mapping[str, str]) -> dict[str, str]:

@@ -66,6 +66,7 @@ def describe(app: str, result: Result) -> Message:
         text += ", but not in libraries, network shares and volumes that were added by hand"
     text += f" ({format_names(sorted(result.digests), count_max=_NAMED_COUNT_MAX)})"
     text += f": {result.cause}" if result.cause else ""
+    text += f"; {result.checked}" if ending is Ending.UPDATED and result.checked else ""
     text += f"; it was not rehearsed: {result.why_unrehearsed}" if result.why_unrehearsed else ""
     if result.has_state_folders and ending in (Ending.UNDONE, Ending.BROKEN):
         text += f"; files that were replaced in host folders are kept until you delete them (see formation app show {app})"
@@ -77,20 +78,22 @@ def _hint(app: str, result: Result) -> str:
         case Ending.UPDATED:
             return ""
         case Ending.AVAILABLE | Ending.HELD:
-            return f"to apply it: formation app updates {app} --now"
+            return f"{result.hint}; to apply it: formation app updates {app} --now".removeprefix("; ")
         case Ending.REJECTED | Ending.UNDONE if is_final(result):
-            hint = result.hint or "to see its log: formation up --pull always --rehearse --dry-run"
-            return f"this version is not tried again; {hint}"
+            again = f"to try it once more and see its log: formation app updates {app} --now"
+            return f"this version is not tried again; {result.hint or again}"
         case Ending.REJECTED:
             return "its images will be tried one by one"
         case Ending.NOT_REHEARSED:
-            return f"{result.hint}; to update it anyway: formation app updates {app} --unrehearsed".removeprefix("; ")
+            return f"{result.hint}; to update it anyway: formation app updates {app} --unrehearsed --now".removeprefix("; ")
         case Ending.FAILED_LATER | Ending.HALTED | Ending.INTERRUPTED if result.backup_ms:
             restore = f"formation app restore {app} --at {time_text(result.backup_ms)}"
             return f"see formation app logs {app}; to go back and give up all writes since the update: {restore}"
         case Ending.FAILED_LATER:
             return f"see formation app logs {app}; to go back: formation app rollback {app}"
-        case Ending.BROKEN | Ending.HALTED | Ending.INTERRUPTED:
-            return f"see formation app show {app}; formation up repairs it"
+        case Ending.BROKEN:
+            return f"see formation app logs {app}"
+        case Ending.HALTED | Ending.INTERRUPTED:
+            return f"see formation app show {app}; formation up starts it again"
         case _:
             return f"{result.hint or f'see formation app show {app}'}; the update will be tried again"

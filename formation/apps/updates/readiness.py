@@ -10,7 +10,7 @@ from formation.apps.backups.releases import services_of, volumes_of
 from formation.apps.planning.observed import Observed, has_failed, service_of
 from formation.apps.planning.origins import describe_loss
 from formation.apps.planning.planner import plan_release, plan_removal
-from formation.apps.planning.steps import Target
+from formation.apps.planning.steps import Action, Target
 from formation.apps.planning.targets import target_of_release
 from formation.core.app import AppRelease, Outcome, ServiceRelease
 from formation.core.errors import ConflictError
@@ -31,19 +31,23 @@ def whole_target(release: AppRelease, observed: Observed, stopped: Collection[st
     return dataclasses.replace(target, untouched=frozenset(), succeeded=frozenset(), stopped=frozenset(stopped))
 
 
-def check_ready(observed: Observed) -> None:
-    """Raise `ConflictError` if an update would change more than images, or could not be undone."""
+def check_ready(observed: Observed, *, changed: Collection[str], ailing: Collection[str]) -> None:
+    """Raise `ConflictError` if an update of the `changed` services would change more than images, or could not be undone."""
     release, hint = observed.applied, "formation up brings it in line with its files"
-    if release is None or observed.releases[-1].outcome in (Outcome.APPLYING, Outcome.FAILED):
+    if release is None or observed.releases[-1].outcome is Outcome.APPLYING:
         raise ConflictError(f"its release {observed.number} is incomplete", hint=hint)
     plan = plan_release(whole_target(release, observed, stopped_services(observed)), observed)
     if plan.problems:
         raise ConflictError(plan.problems[0].message, hint=plan.problems[0].hint)
-    if plan.steps:
-        differences = (
-            f": {each.name} ({', '.join(each.changes) or each.why or 'missing'})" for each in plan.services if each.steps
-        )
-        raise ConflictError(f"it differs from its release{next(differences, '')}", hint=hint)
+    for each in plan.services:
+        is_only_down = each.name in ailing and each.action in (Action.START, Action.WAIT)
+        # An update that has failed later has left its images.
+        has_failed_image = each.name in changed and observed.releases[-1].is_unattended and each.action is Action.UPDATE
+        if each.steps and not (is_only_down or has_failed_image):
+            difference = ", ".join(each.changes) or each.why or "missing"
+            raise ConflictError(f"it differs from its release: {each.name} ({difference})", hint=hint)
+    if plan.first or plan.last:
+        raise ConflictError("it differs from its release", hint=hint)
     volumes = volumes_of(release.services)
     if losses := plan_removal(replaced_part(observed, partial_target(observed, volumes))).losses:
         raise ConflictError(
@@ -51,9 +55,9 @@ def check_ready(observed: Observed) -> None:
         )
 
 
-def has_running_job(observed: Observed) -> bool:
-    """Whether a job is in the middle of a run, which an update would cut short."""
-    return any(vm.spec.job is not None and vm.has_booted for vm in observed.members())
+def running_jobs(observed: Observed) -> list[str]:
+    """Return the jobs that are in the middle of a run, which an update would cut short."""
+    return [service_of(vm.spec) for vm in observed.members() if vm.spec.job is not None and vm.has_booted]
 
 
 def has_other_data(release: AppRelease, observed: Observed, states: Collection[str] = ()) -> bool:

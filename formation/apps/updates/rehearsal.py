@@ -8,17 +8,24 @@ from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 
+from msgspec.structs import replace
+
 from formation.api.host import LIST_DESTINATIONS
 from formation.apps.clones.homes import newest_copy_holders
+from formation.apps.clones.ports import port_statuses
 from formation.apps.clones.removal import cancel_expiry, remove_clone, schedule_expiry
 from formation.apps.clones.trial import LIFETIME_S, try_clone_from_client
-from formation.apps.clones.verdict import POLL_S, http_statuses
+from formation.apps.clones.verdict import POLL_S, Verdict
 from formation.apps.engine.progress import AppProgress, Reporter
 from formation.apps.engine.records import get_workflow
 from formation.apps.engine.session import AppSession
+from formation.apps.planning.changes import needs_restart
+from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Target
 from formation.apps.updates.checks import Checks
-from formation.apps.updates.machine import PASSED, Finding, Signal
+from formation.apps.updates.comparison import Comparison
+from formation.apps.updates.data_use import find_witnesses
+from formation.apps.updates.machine import CRASH, PASSED, Finding, Signal
 from formation.apps.updates.readiness import stopped_services, whole_target
 from formation.client.intents import claim_node
 from formation.client.polling import poll
@@ -26,17 +33,10 @@ from formation.core.errors import ConflictError, DeniedError, FormationError, No
 from formation.core.model.workload.clone import rehearsal_name
 from formation.core.model.workload.update_policy import UpdatePolicy
 from formation.core.model.workload.workflow import update_name
+from formation.core.spec.facts import IMAGE_FIELDS
 from formation.core.workflows.update_history import Stage, read_history
 
 RENEWAL_S = 60.0
-
-
-def cannot_start_sealed(finding: Finding) -> Finding:
-    """Word the result of a trial of the present version."""
-    if finding.signal is not Signal.FAILED:
-        return finding
-    cause = f"its present version does not work in a sealed clone either: {finding.cause}"
-    return dataclasses.replace(finding, cause=cause, hint="it may need the internet or another app to start")
 
 
 def spare_machines(session: AppSession, own_nodes: Collection[str]) -> list[str]:
@@ -56,6 +56,7 @@ class Rehearsal:
         self._session, self._report, self._policy, self._timeout_s = session, report, policy, timeout_s
         self._clone = AppSession(session.api, lambda: session.signer, rehearsal_name(session.name))
         self._renewed_s = 0.0
+        self._checked = ""
 
     def run(self, target: Target) -> None:
         """Return only if the target has passed.
@@ -81,30 +82,57 @@ class Rehearsal:
         if finding != PASSED:
             hint = f"{finding.hint}; to deploy it anyway, omit --rehearse".removeprefix("; ")
             raise ConflictError(f"{name} was not rehearsed: {ending}", hint=hint)
-        self._report("done", "", f"the rehearsal of {name} has passed", since_s=started_s)
+        self._report("done", "", f"the rehearsal of {name} has passed; {self._checked}", since_s=started_s)
 
     def _find(self, target: Target) -> Finding:
         observed = self._session.observe()
-        checks = Checks(self._policy, http_statuses(self._session) if observed.applied else {}, Reporter(self._on_progress))
-        stopped = stopped_services(observed)
+        comparison = Comparison(clone=self._clone, checks=self._checks(target, observed), start=self._start)
+        new = dataclasses.replace(target, stopped=target.stopped | (stopped_services(observed) & target.untouched))
         self._report("note", "", "rehearsing the change on a sealed clone")
-        finding = self._try(dataclasses.replace(target, stopped=target.stopped | (stopped & target.untouched)), checks)
-        if finding.signal is not Signal.FAILED:
-            return finding
-        if observed.applied is None:
-            hint = "no version runs with which to compare it, so it may only need the internet or another app to start"
-            return dataclasses.replace(finding, signal=Signal.FAULT, hint=hint)
-        self._report("note", "", "the rehearsal has failed; trying the present version in the same way")
-        present = cannot_start_sealed(self._try(whole_target(observed.applied, observed, target.stopped), checks))
-        if present == PASSED:
-            return finding
+        for excused in ((), (CRASH,)):
+            finding = comparison.of_new(new, excused=excused)
+            self._checked = comparison.describe(new, excused=finding.shortfalls)
+            if finding.signal is not Signal.FAILED:
+                return finding
+            if observed.applied is None:
+                hint = "no version runs with which to compare it, so it may only need the internet or another app to start"
+                return dataclasses.replace(finding, signal=Signal.FAULT, hint=hint)
+            self._report("note", "", "trying the present version in the same way, to see whether the change is to blame")
+            old = whole_target(observed.applied, observed, target.stopped)
+            present = comparison.of_present(old, shortfalls=finding.shortfalls, is_early=finding.is_early)
+            if present.signal is not Signal.EXCUSED or CRASH not in finding.shortfalls:
+                break
+        if present.signal is Signal.EXCUSED:
+            return PASSED
+        if present.signal is Signal.PASSED:
+            return dataclasses.replace(finding, cause=present.cause or finding.cause)
         return Finding(Signal.FAULT, f"{finding.cause}; {present.cause}", present.hint, finding.details)
 
-    def _try(self, target: Target, checks: Checks) -> Finding:
-        report, nodes = checks.report, spare_machines(self._session, self._own_nodes())
-        verdict = try_clone_from_client(self._session, report, self._clone.name, target, nodes=nodes, timeout_s=self._timeout_s)
+    def _checks(self, target: Target, observed: Observed) -> Checks:
+        checks = Checks(policy=self._policy, report=Reporter(self._on_progress), before={})
+        if observed.applied is None:
+            return checks
+        present = {each.name: each.spec for each in observed.applied.services}
+        changed, reconfigured = set(), set()
+        for service in target.active_services:
+            if (old := present.get(service.name)) is not None and needs_restart(old, service.spec):
+                changed.add(service.name)
+                if needs_restart(replace(old, **{name: getattr(service.spec, name) for name in IMAGE_FIELDS}), service.spec):
+                    reconfigured.add(service.name)
+        return dataclasses.replace(
+            checks,
+            before=port_statuses(self._session),
+            witnesses=find_witnesses(self._session, changed),
+            changed=frozenset(changed),
+            reconfigured=frozenset(reconfigured),
+        )
+
+    def _start(self, target: Target) -> Verdict:
+        report, nodes = Reporter(self._on_progress), spare_machines(self._session, self._own_nodes())
+        timeout_s = self._timeout_s or self._policy.start_timeout_s or None
+        verdict = try_clone_from_client(self._session, report, self._clone.name, target, nodes=nodes, timeout_s=timeout_s)
         self._renew()
-        return checks.of_clone(self._clone, verdict)
+        return verdict
 
     def _own_nodes(self) -> list[str]:
         """The first request fails on a node that is not the account's yet, which a rehearsal must not change."""

@@ -11,11 +11,13 @@ from formation.api.disks import LIST_DISKS
 from formation.apps.engine.session import AppSession
 from formation.apps.engine.turn import ClaimedTurn, Postponed
 from formation.apps.planning.observed import Observed
+from formation.apps.updates.context import UpdateContext, is_owner_busy
 from formation.apps.updates.kernel import update_kernel
 from formation.apps.updates.machine import TEXT_LENGTH_MAX, next_batch, untried
+from formation.apps.updates.preparation import BUSY_PAUSE_MS
 from formation.apps.updates.readiness import stopped_services, was_taken_back
 from formation.apps.updates.request import UpdateRequest
-from formation.apps.updates.stages import BUSY_PAUSE_MS, Updater, is_owner_busy
+from formation.apps.updates.stages import Updater
 from formation.apps.updates.tags import MovedTag, TagWatch
 from formation.client.intents import now_ms
 from formation.core.errors import ConflictError, FormationError
@@ -25,37 +27,41 @@ from formation.core.workflows.update_history import Ending, History, Result
 def run_update(turn: ClaimedTurn) -> Postponed:
     """Finish the attempt of an earlier turn, or else make one if any image is due."""
     session, watch = turn.session, TagWatch(turn, turn.request(UpdateRequest).policy)
-    updater = Updater(turn, watch)
-    earlier = updater.history.attempt
+    context = UpdateContext(turn, watch)
+    updater = Updater(context)
+    earlier = context.history.attempt
     if earlier is not None and (wait := updater.proceed()):
         return wait
     # Without an attempt, a closed gate is that of a kernel update.
     if not turn.workflow.is_changing and (earlier is None or earlier.workflow_id != turn.workflow.workflow_id):
         if is_owner_busy(session):
             return Postponed(now_ms() + BUSY_PAUSE_MS)
-        _look_for_update(updater, watch, session.observe())
-        if updater.history.attempt is not None and (wait := updater.proceed()):
+        _look_for_update(context, session.observe())
+        if context.history.attempt is not None and (wait := updater.proceed()):
             return wait
     update_kernel(turn, watch)
-    updater.save(_without_expired_disks(session, updater.history))
+    context.save(_without_expired_disks(session, context.history))
     return Postponed(watch.finish())
 
 
-def _look_for_update(updater: Updater, watch: TagWatch, observed: Observed) -> None:
+def _look_for_update(context: UpdateContext, observed: Observed) -> None:
     """Begin an attempt, or record why there is none."""
+    updater, watch = Updater(context), context.watch
     if observed.applied is None:
         return
     if watch.asked:
-        updater.save(replace(updater.history, retry_ms=0))
+        context.save(replace(context.history, retry_ms=0))
     # The owner's own request also covers the images that have failed.
-    history = History() if watch.asked == "apply" else updater.history
+    history = History() if watch.asked == "apply" else context.history
     moved, stopped = watch.check(observed.applied), stopped_services(observed)
     due = watch.due(moved) if now_ms() >= history.retry_ms else ()
-    usable = [tag for tag in due if stopped.isdisjoint(tag.services)]
+    usable = [tag for tag in due if not stopped.issuperset(tag.services)]
     if batch := next_batch(history, _digests(usable)):
         _begin(updater, watch, observed, [tag for tag in usable if tag.image in batch])
     elif waiting := untried(history, _digests(due)):
-        updater.conclude(Result(digests=waiting, ending=Ending.AVAILABLE, cause="it is not applied to stopped services"))
+        hint = f"start them first: formation compose -p {observed.name} start"
+        cause = "it is not applied to stopped services"
+        updater.conclude(Result(digests=waiting, ending=Ending.AVAILABLE, cause=cause, hint=hint))
     elif watch.policy.mode == "notify" and (waiting := untried(history, _digests(moved))):
         updater.conclude(Result(digests=waiting, ending=Ending.AVAILABLE))
 

@@ -67,6 +67,10 @@ def manage_updates(
     every: Annotated[
         str | None, typer.Option("--every", metavar="DURATION", help="How often to ask the registries. Default: 6h.")
     ] = None,
+    start_timeout: Annotated[
+        str | None,
+        typer.Option("--start-timeout", metavar="DURATION", help="Limit a start, even if it makes progress."),
+    ] = None,
     check: Annotated[
         str | None,
         typer.Option("--check", metavar="COMMAND", help="A shell command that must succeed. Every node can read it."),
@@ -96,6 +100,7 @@ def manage_updates(
         "time_zone": time_zone,
         "wait_days": wait_days,
         "every_s": None if every is None else int(parse_duration_s(every, what="--every")),
+        "start_timeout_s": None if start_timeout is None else int(parse_duration_s(start_timeout, what="--start-timeout")),
         "check": None if check is None else shell_check(check),
         "check_service": "" if check == "" else check_service,
         "excluded": tuple(dict.fromkeys(filter(None, exclude))) if exclude else None,

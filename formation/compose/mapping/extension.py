@@ -268,6 +268,11 @@ UPDATE_OPTIONS = {
         "15m",
         "the time between requests to the registry; by default 6h",
     ),
+    "start_timeout": Option(
+        partial(_seconds, low=0, high=update_policy.START_TIMEOUT_S_MAX),
+        "30m",
+        "how long a new version may take to start; by default, as long as it makes progress",
+    ),
     "check": Option(_check_command, "./manage.py check", "a command that must succeed; a list runs without a shell"),
     "check_service": Option(_text, "web", "the service in which `check` runs"),
     "exclude": Option(partial(_texts, count_max=SERVICE_COUNT_MAX), "[db]", "the services that keep their images"),

@@ -12,7 +12,13 @@ from formation.core.errors import UsageError
 from formation.core.model.workload.update_policy import UpdatePolicy, check_policy
 
 _OWNER = f"{EXTENSION}.updates"
-_FIELDS = {"every": "every_s", "exclude": "excluded", "unrehearsed": "allows_unrehearsed", "kernel": "updates_kernel"}
+_FIELDS = {
+    "every": "every_s",
+    "start_timeout": "start_timeout_s",
+    "exclude": "excluded",
+    "unrehearsed": "allows_unrehearsed",
+    "kernel": "updates_kernel",
+}
 
 
 def map_updates(project: Project, defaults: Mapping[str, Setting], report: Report) -> UpdatePolicy | Literal["off"] | None:

@@ -31,7 +31,7 @@ class Stage(StrEnum):
     HALT = "halt"
     """The data cannot go back, so nothing may run on it."""
     RESUME = "resume"
-    """Traffic may have resumed, so the data stays whatever happens."""
+    """The app may have its network again, so the data stays whatever happens."""
     WATCH = "watch"
     DONE = "done"
 
@@ -86,6 +86,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The app can write to a host folder, a network share or a volume that cannot go back."""
     has_state_folders: bool = False
     """An undo keeps the files that it replaces in them."""
+    checked: str = ""
+    """What the new version has passed, in words."""
 
 
 class Attempt(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -104,7 +106,22 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     needs_egress: bool = False
     """The app cannot start sealed. Its own connections, such as a tunnel's, may then bring it writes in spite of the gate."""
     statuses: dict[str, int | None] = {}
-    """The HTTP statuses of the live app before the update."""
+    """The ports of the live app before the update, with their HTTP statuses."""
+    ailing: tuple[str, ...] = ()
+    """The services that did not work before the update."""
+    shortfalls: dict[str, str] = {}
+    """As in the finding of the last rehearsal."""
+    has_failed_early: bool = False
+    excused: tuple[str, ...] = ()
+    """The shortfalls that the present version has too in a sealed clone."""
+    used_mounts: tuple[str, ...] = ()
+    """The mounts whose use was checked, as `SERVICE:MOUNT`."""
+    saving: tuple[str, ...] | None = None
+    """The unchanged services that must stop for the backup, because they save their data only then. None: all stop."""
+    closed_ms: int = 0
+    """When the gate was closed."""
+    is_offline: bool = False
+    """The new version has passed, but has not had its network yet."""
     stopped: tuple[str, ...] = ()
     """The services that the owner had stopped."""
     homes: dict[str, str] = {}

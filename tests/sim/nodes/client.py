@@ -9,11 +9,13 @@ from types import SimpleNamespace
 import httpx
 import trio
 
+from formation.apps.clones import ports as served_ports
 from formation.apps.deploy import sources
 from formation.apps.deploy.data import renaming
 from formation.apps.engine import guest_trees, kept_edits
 from formation.apps.engine import http_status as http
 from formation.apps.status import logs
+from formation.apps.updates import callers, data_use
 from formation.client import node
 from formation.client.cloud import Cloud
 from formation.client.facts import Finished
@@ -28,6 +30,8 @@ from tests.sim.nodes.world import IMAGES
 from tests.unit.apps.bridge import modules_with_time
 from tests.unit.apps.interruption import Interruption
 from tests.unit.node.nodes import USER
+
+WAKE_TIMEOUT_S = 20
 
 # Polling is most of what a long wait costs, so the client oversleeps by a share of the time since its last write.
 OVERSLEEP_SHARE, OVERSLEEP_S_MAX = 0.4, 5.0
@@ -74,7 +78,7 @@ def _inline_thread(target, args, **_):
 class Terminal:
     """Runs one command at a time on a machine. It serves as the client's transport and as its `time` module."""
 
-    gmtime, strftime, monotonic = time.gmtime, time.strftime, staticmethod(trio.current_time)
+    gmtime, localtime, strftime, monotonic = time.gmtime, time.localtime, time.strftime, staticmethod(trio.current_time)
     link = None
 
     def __init__(self, world, patch):
@@ -91,7 +95,8 @@ class Terminal:
         patch.setattr(background, "PULL_COUNT_MAX", 0)
         patch.setattr(kept_edits, "run_program", self._run_program)
         patch.setattr(guest_trees, "run_program", self._run_program)
-        patch.setattr(http, "run_program", self._ask_guest)
+        for module in (http, served_ports, data_use, callers):
+            patch.setattr(module, "run_program", self._ask_guest)
         patch.setattr(ports, "run_program", self._run_program)
         patch.setattr(guest_trees, "GuestTree", partial(Tree, world, {}))
 
@@ -148,7 +153,13 @@ class Terminal:
         return response
 
     def _ask_guest(self, _api, vm_id, program, **_):
-        process = self._world.process(self._world.holder(vm_id), vm_id)
+        world, index, deadline_s = self._world, self._world.holder(vm_id), trio.current_time() + WAKE_TIMEOUT_S
+        # As on a node, a command wakes a sleeping guest.
+        if index in world.running and (traffic := world.hypervisors[index].traffic.get(world.enclosing(vm_id))):
+            traffic.arrive()
+            while not ((process := world.process(index, vm_id)) and process.is_active) and trio.current_time() < deadline_s:
+                self.sleep(0.1)
+        process = world.process(index, vm_id)
         if process is None or not process.is_active:
             raise UnavailableError("the guest is not running")
         status, output = process.model.run(program.arguments)

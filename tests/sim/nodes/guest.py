@@ -5,13 +5,17 @@
 | `SERVICE`, `VERSION` | identify it |
 | `START_S` | the time until it listens, or until a job ends |
 | `WITHOUT_DB` | while no database is reachable, it `exits` or is `unhealthy` |
-| `DEFECT` | this version always `exits`, or is always `unhealthy` |
+| `DEFECT` | it always `exits`, `exits-once`, is `unhealthy`, or uses an `other-port`, the `loopback` or `other-data` |
+| `PORT` | with `none`, it is seen to listen nowhere |
+| `FILES` | it keeps no file open, and writes them at `once`, or at its `stop` |
 """
 
 import msgspec
+import trio
 
 from formation.backup.ext4.space import BLOCK_SIZE_BYTES, KERNEL_RESERVE_BLOCKS
-from formation.core.model.workload.listeners import is_http_program
+from formation.core.model.workload.listeners import ALL_LISTENERS_PROGRAM, is_http_program
+from formation.core.model.workload.service_sample import sample_program
 from formation.pack.fs.cpio import read_cpio
 from formation.pack.guest import AGENT_PROGRAM, OVERDUE_PROGRAM
 from formation.pack.guest.memory import KILL_LARGEST_PROGRAM
@@ -23,6 +27,7 @@ APP_VM = "app-vm"
 KERNEL_S = 1.0
 # As in supervisor.c and ready.c.
 BACKOFF_S_MAX, STEADY_S, RECOVERED_S, CRASH_LOOP_COUNT, NO_PORT_S = 30, 10, 60, 3, 15
+SAMPLE_PROGRAM = sample_program(())
 NO_PORT = f"the service does not listen on its exposed port {PORT}"
 
 
@@ -84,6 +89,7 @@ class Guest(msgspec.Struct, kw_only=True):
             return
         defects = {self.env.get("DEFECT"), None if has_db else self.env.get("WITHOUT_DB")}
         must_exit, has_started = is_crashing or "exits" in defects, ran_s >= float(self.env["START_S"]) and not is_slow
+        must_exit |= "exits-once" in defects and not self.has_failed
         if must_exit and not self.is_job:
             yield from self._restart(ran_s)
             return
@@ -127,6 +133,22 @@ class Guest(msgspec.Struct, kw_only=True):
         exits = [] if self.exit_status is None else [f"exited {self.exit_status}"]
         return [f"problem {self.problem}", "ready" if self.is_ready else "starting", *exits]
 
+    def _sample(self):
+        """Its file is old, unless it has just been saved at a stop."""
+        now_s = round(trio.current_time()) + 1_000_000
+        booted_s = now_s - round(self.now_s)
+        written_s = booted_s - 3 if self.env.get("FILES") == "stop" else 0
+        is_used = self.env.get("DEFECT") != "other-data"
+        lines = [f"now {now_s}", f"btime {booted_s}", f"started {booted_s + round(self.started_s)}"]
+        lines += [f"2: eth0 inet {self.address}/32", f"file {now_s if is_used else 0} {written_s} /data/rows"]
+        if is_used and "FILES" not in self.env:
+            lines.append("open lrwx------ '/proc/1/fd/3' -> '/data/rows'")
+        return "\n".join((*lines, "end\n"))
+
+    @property
+    def address(self):
+        return f"10.0.2.{sum(self.env['SERVICE'].encode()) % 256}"
+
     def run(self, arguments):
         """Return a program's exit status and output."""
         if HEALTH_PROGRAM in arguments:
@@ -135,9 +157,17 @@ class Guest(msgspec.Struct, kw_only=True):
             return (0, b"") if self.is_healthy else (1, b"no response")
         if arguments[:2] == (AGENT_PROGRAM, "connect"):
             return int(not self.is_listening), b""
+        port = PORT + 1 if self.env.get("DEFECT") == "other-port" else PORT
         if is_http_program(arguments):
-            answer = b"HTTP/1.0 200 OK" if self.is_listening else b"Connection refused"
-            return int(not self.is_listening), b"port %s: %s\n" % (arguments[5].encode(), answer)
+            is_open = self.is_listening and arguments[5] == str(port)
+            answer = b"HTTP/1.0 200 OK" if is_open else b"Connection refused"
+            return int(not is_open), b"port %s: %s\n" % (arguments[5].encode(), answer)
+        if arguments == ALL_LISTENERS_PROGRAM:
+            address = b"0100007F" if self.env.get("DEFECT") == "loopback" else b"00000000"
+            is_listed = self.is_listening and "PORT" not in self.env
+            return 0, b"0: %s:%04X 00000000:0000 0A \n" % (address, port) if is_listed else b""
+        if arguments[: len(SAMPLE_PROGRAM)] == SAMPLE_PROGRAM:
+            return 0, self._sample().encode()
         if arguments == activity.PROGRAM:
             return 0, b"eth0: 0 %d\nIp: 1 64 %d\n" % (self.request_count, self.request_count)
         if arguments[: len(disk_cap.CAP)] == disk_cap.CAP:

@@ -7,13 +7,17 @@
 | `bad-live` | works in a clone; in the live app it damages the data, and exits |
 | `sly` | like `bad-live`, but stays healthy, so that only the owner's check notices |
 | `mute` | stays healthy, but responds with status 500 |
+| `stumbles`, `stumbles-live` | crashes once; the second does so only in the live app, after it has damaged the data |
+| `other-port`, `loopback`, `other-data` | stays healthy, but listens elsewhere, or starts empty |
+| `bad-check` | fails only the owner's check, also in a clone |
+| `slow` | takes 30 s to start |
 """
 
 import trio
 
 from formation.apps.clones import watch
 from formation.apps.engine import http_status as http
-from formation.apps.updates import checks, tags
+from formation.apps.updates import callers, checks, tags
 from formation.client.facts import Finished
 from formation.core.app import is_auxiliary
 from formation.core.event import ImageBuilt, ImageHeld
@@ -37,6 +41,14 @@ class Registry:
         self.boots = []
         """(service, image, machine). A clone's service is `CLONE/SERVICE`."""
         self.needs_internet = False
+        self.clone_defect = ""
+        """What every version does in a clone."""
+        self.broken = set()
+        """The good images that exit all the same."""
+        self.calling, self._callers = set(), None
+        """The services that try to reach the outside as they start."""
+        self.gates = {}
+        """The gate at each service's last start."""
         self._images, self._note_boot, self._probe = {}, world.checks.note_boot, http.run_program
         patch.setattr(update_policy, "EVERY_S_MIN", POLICY.every_s)
         patch.setattr(watch, "WATCH_S_MIN", 0)
@@ -45,6 +57,7 @@ class Registry:
         patch.setattr(tags, "pull_exactly", lambda _turn, _tag, *, digest, **_: {"digest": digest})
         patch.setattr(tags, "describe_image", lambda _, digest: {"digest": digest})
         patch.setattr(checks, "run_check", self._run_check)
+        patch.setattr(callers, "run_program", self._watch)
         patch.setattr(http, "run_program", self._respond)
         patch.setattr(world.checks, "note_boot", self._boot)
 
@@ -84,11 +97,31 @@ class Registry:
         self.boots.append((model.service, record.spec.image, process.index))
         if kind == "good" and self.damage.intersection(process.rows):
             world.checks.fail("writes", f"{process} runs an old image on damaged data")
-        if kind in ("bad-live", "sly") and not model.clone:
+        if kind in ("bad-live", "sly", "stumbles-live") and not model.clone:
             process.write(row := next(world._numbers))
             self.damage.add(row)
         if (kind == "bad" and process.rows) or (self.needs_internet if model.clone else kind == "bad-live"):
             model.env["DEFECT"] = "exits"
+        elif kind == "stumbles" or (kind == "stumbles-live" and not model.clone):
+            model.env["DEFECT"] = "exits-once"
+        elif kind in ("other-port", "loopback", "other-data"):
+            model.env["DEFECT"] = kind
+        elif kind == "slow":
+            model.env["START_S"] = "30"
+        elif model.clone and self.clone_defect:
+            model.env["DEFECT"] = self.clone_defect
+        if kind == "good" and record.spec.image in self.broken:
+            model.env["DEFECT"] = "exits"
+        if not model.clone:
+            self.gates[model.service] = process.vm.gate
+            if model.service in self.calling and self._callers is not None:
+                self._callers.add(model.address)
+
+    def _watch(self, _api, _vm_id, program, **_):
+        """An app VM notes who tries to reach the outside."""
+        noted, self._callers = self._callers, set() if program.arguments == callers.WATCH_PROGRAM else None
+        has_failed = noted is None and program.arguments == callers.CALLERS_PROGRAM
+        return Finished(status=int(has_failed), output=" ".join(noted or ()).encode(), errors=b"")
 
     def _respond(self, api, vm_id, program, **options):
         if self._kinds.get(self._images.get(vm_id)) == "mute":
@@ -97,7 +130,7 @@ class Registry:
 
     def _run_check(self, _session, vm, _arguments):
         rows = {row for each in self._world.processes() if each.vm_id == vm.record.vm_id for row in each.rows}
-        return int(bool(rows & self.damage)), b"secret output"
+        return int(bool(rows & self.damage) or self._kinds.get(vm.spec.image) == "bad-check"), b"secret output"
 
 
 def workflow_of(world):

@@ -7,7 +7,7 @@ import trio
 
 from formation.api.disks import LIST_DISKS
 from formation.apps.clones import watch
-from formation.apps.updates import machine, stages
+from formation.apps.updates import machine, switch
 from formation.core.model.workload.gate import Gate
 from formation.core.model.workload.update_policy import UpdatePolicy
 from formation.core.workflows.update_history import Stage
@@ -30,9 +30,12 @@ def test_a_good_version_goes_live_and_a_rollback_of_it_stays(vm):
         await scene.turn_on()
         (new,) = await scene.registry.move({DB_TAG: "good"})
         assert (await scene.result()).ending == "updated"
-        assert scene.registry.boots[1:] == [(f"{APP}--rehearsal/db", new, 0), ("db", new, 0)]
+        # Only an app VM can tell that a service has not missed its network.
+        start_count = 1 if vm == "shared" else 2
+        assert scene.registry.boots[1:] == [(f"{APP}--rehearsal/db", new, 0), *[("db", new, 0)] * start_count]
         await scene.check_data()
-        assert (await scene.delivered(), scene.problems()) == ([f"{APP} was updated ({DB_TAG})"], [])
+        checked = "checked: HTTP on db:80, the use of the data in db:/data, your check in db"
+        assert (await scene.delivered(), scene.problems()) == ([f"{APP} was updated ({DB_TAG}); {checked}"], [])
         status = await scene.do(lambda apps: apps.status(APP))
         assert (status["release"]["is_unattended"], status["last_update"]["outcome"]) == (True, "updated")
         await scene.do(lambda apps: apps.rollback(APP))
@@ -66,7 +69,7 @@ def test_a_version_that_damages_the_live_data_is_undone_with_its_data(vm, kind):
         async def disks():
             return await scene.do(lambda apps: apps._api.fetch(LIST_DISKS)["disks"])
 
-        scene.patch.setattr(stages, "RETAINED_MS", 45_000)
+        scene.patch.setattr(switch, "RETAINED_MS", 30_000)
         await scene.turn_on()
         await scene.registry.move({DB_TAG: kind})
         result = await scene.result()
@@ -223,7 +226,7 @@ def test_the_live_step_waits_for_the_next_window():
 
 
 @deep
-def test_a_stopped_or_unhealthy_app_is_left_alone_and_a_stopped_service_stays_off():
+def test_an_app_is_updated_once_it_runs_and_works_and_a_stopped_service_stays_off():
     async def story(scene):
         await scene.turn_on()
         scene.patch.setattr(machine, "RETRY_PAUSE_MS", 30_000)
@@ -233,7 +236,10 @@ def test_a_stopped_or_unhealthy_app_is_left_alone_and_a_stopped_service_stays_of
         await scene.do(lambda apps: apps.start(APP, ["db"]))
         scene.world.crashing["db"] = 1
         result = await scene.result()
-        assert (result.ending, result.is_blamed, "a problem already" in result.cause) == ("skipped", False, True)
+        assert (result.ending, result.is_blamed, scene.registry.image_of("db")) == ("broken", False, IMAGE)
+        boots = list(scene.registry.boots)
+        await trio.sleep(3 * NEXT_RUN_S)
+        assert scene.registry.boots == boots
         scene.world.crashing.clear()
         assert ((await scene.result()).ending, scene.world.processes("web")) == ("updated", [])
 

@@ -20,6 +20,7 @@ WINDOW_DEFAULT = "03:00-05:00"
 EVERY_S_DEFAULT = 6 * 3600
 EVERY_S_MIN, EVERY_S_MAX = 60, 24 * 3600
 WAIT_DAYS_MAX = 90
+START_TIMEOUT_S_MAX = 24 * 3600
 # The download and the rehearsal must fit into it.
 _WINDOW_LENGTH_MIN = timedelta(minutes=30)
 _DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
@@ -47,12 +48,15 @@ class UpdatePolicy(msgspec.Struct, frozen=True, kw_only=True):
     allows_unrehearsed: bool = False
     """An update that cannot be rehearsed is applied anyway."""
     updates_kernel: bool = False
+    start_timeout_s: int = 0
+    """How long a new version may take to start, with its migration. 0: as long as it makes progress."""
 
     def __str__(self) -> str:
         when = "at any time" if self.window == ALWAYS else f"within {self.window} ({self.time_zone})"
         conditions = (
             f"after {format_count(self.wait_days, 'day')}" if self.wait_days else "",
             f"with a check in {self.check_service}" if self.check else "",
+            f"if they start within {format_duration(self.start_timeout_s)}" if self.start_timeout_s else "",
             "even if they cannot be rehearsed" if self.allows_unrehearsed else "",
             "including the kernel" if self.updates_kernel else "",
         )
@@ -94,6 +98,8 @@ def check_policy(policy: UpdatePolicy) -> UpdatePolicy:
         raise UsageError(f"cannot look for updates every {policy.every_s} s", hint="choose a time from 1m to 24h")
     if not 0 <= policy.wait_days <= WAIT_DAYS_MAX:
         raise UsageError(f"updates cannot wait for {policy.wait_days} days", hint=f"choose 0 to {WAIT_DAYS_MAX}")
+    if not 0 <= policy.start_timeout_s <= START_TIMEOUT_S_MAX:
+        raise UsageError(f"a start cannot be limited to {policy.start_timeout_s} s", hint="choose up to 24h, or 0 for no limit")
     if bool(policy.check) != bool(policy.check_service):
         raise UsageError("a check needs both a service and a command", hint="give both, or neither")
     if sum(map(len, policy.check)) > COMMAND_LENGTH_MAX:

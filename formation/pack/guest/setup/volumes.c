@@ -55,6 +55,7 @@ enum {
 
 #define LIST "/run/formation/formation/vm/volumes"
 #define MAINTENANCE "/run/formation/formation/vm/maintenance"
+#define SEALED "/run/formation/formation/vm/overlay_shares"
 /* FITRIM of linux/fs.h: start, length and the smallest extent, in bytes. */
 #define TRIM _IOWR('X', 121, uint64_t[3])
 /* linux/ext4: the new size in the file system's blocks. */
@@ -74,12 +75,15 @@ static bool is_mounted(const char *device, const char *path) {
     return found;
 }
 
+/* In a sealed clone, the access times show which files a service has read. */
+static unsigned long writable_flags(void) { return access(SEALED, F_OK) ? MS_NOATIME | MS_NODEV : MS_NODEV; }
+
 /* With `discard`, the blocks of a deleted file become a hole in the disk's file on the host. */
 static const char *mount_writable(const char *device, const char *path) {
     mkdir(VOLUME_STAGING, 0700);
     /* An interrupted call may have left a volume here. */
     umount2(VOLUME_STAGING, MNT_DETACH);
-    if (mount(device, VOLUME_STAGING, "ext4", MS_NOATIME | MS_NODEV, "discard")) return strerror(errno);
+    if (mount(device, VOLUME_STAGING, "ext4", writable_flags(), "discard")) return strerror(errno);
     recover_tree(VOLUME_STAGING);
     const char *failure = fill_volume(VOLUME_STAGING, path);
     if (!failure && mount(VOLUME_STAGING, path, NULL, MS_BIND, NULL)) failure = strerror(errno);
@@ -167,7 +171,7 @@ static int remove_disk(const char *name) {
         if (found && umount2(path, 0)) return refuse(name, errno == EBUSY ? "the guest uses it" : strerror(errno));
     }
     if (!is_app_vm() || is_released(device)) return 0;
-    mount(device, formatted(EXPORTS "/%s", name), "ext4", MS_NOATIME | MS_NODEV, "discard");
+    mount(device, formatted(EXPORTS "/%s", name), "ext4", writable_flags(), "discard");
     return refuse(name, "a container uses it");
 }
 

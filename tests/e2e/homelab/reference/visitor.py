@@ -6,8 +6,8 @@ import re
 import secrets
 import ssl
 import threading
+import time
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
 import httpx
@@ -75,6 +75,8 @@ class Writer:
     def __init__(self, add: Callable[[str], None], read: Callable[[], set[str]]) -> None:
         self._add, self._read = add, read
         self.acknowledged: list[str] = []
+        self.failures: list[str] = []
+        self.longest_s = 0.0
 
     def write(self, name: str) -> None:
         self._add(name)
@@ -88,5 +90,9 @@ class Writer:
     def write_until(self, stopped: threading.Event) -> None:
         while not stopped.wait(WRITE_PAUSE_S):
             # Random names spread the writes over the database's indexes.
-            with suppress(httpx.HTTPError):
-                self.write(secrets.token_hex(8))
+            name, started_s = secrets.token_hex(8), time.monotonic()
+            try:
+                self.write(name)
+            except httpx.HTTPError as exc:
+                self.failures.append(f"{time.strftime('%X')} {exc!r}")
+            self.longest_s = max(self.longest_s, time.monotonic() - started_s)

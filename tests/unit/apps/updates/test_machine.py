@@ -2,7 +2,7 @@
 
 import pytest
 
-from formation.apps.updates.checks import why_worse
+from formation.apps.clones.ports import worse_ports
 from formation.apps.updates.machine import REJECTION_COUNT_MAX, Finding, Signal, advance, concluded, next_batch
 from formation.apps.updates.messages import describe
 from formation.core.workflows.update_history import Attempt, Ending, History, Result, Stage
@@ -15,13 +15,17 @@ def paths(attempt=BEGUN, *, allows_unrehearsed):
     if attempt is None or attempt.stage is Stage.DONE:
         yield {}, attempt and attempt.result
         return
-    for signal in Signal:
+    for signal in Signal if attempt.stage is Stage.COMPARE else set(Signal) - {Signal.EXCUSED}:
         after = advance(attempt, Finding(signal, "cause"), allows_unrehearsed=allows_unrehearsed, now_ms=1)
         for rest, result in paths(after, allows_unrehearsed=allows_unrehearsed):
-            yield {attempt.stage: signal} | rest, result
+            yield {"reconnect" if attempt.is_offline else attempt.stage: signal} | rest, result
 
 
 ALL = [*paths(allows_unrehearsed=False), *paths(allows_unrehearsed=True)]
+
+
+def is_rehearsed(path):
+    return path[Stage.REHEARSE] is Signal.PASSED or path.get(Stage.COMPARE) is Signal.EXCUSED
 
 
 def test_data_goes_back_only_after_a_backup_and_before_any_traffic():
@@ -30,7 +34,8 @@ def test_data_goes_back_only_after_a_backup_and_before_any_traffic():
         if Stage.RESTORE in path:
             assert path[Stage.BACK_UP] is Signal.PASSED
             assert path[Stage.APPLY] in (Signal.FAILED, Signal.FAULT)
-            assert Stage.COMPARE not in path
+            assert path.get(Stage.COMPARE) in (None, Signal.EXCUSED)
+            assert "reconnect" not in path
         if Stage.BACK_UP in path:
             assert not any(each.is_gated for each in stages[stages.index(Stage.RESUME) :])
 
@@ -40,15 +45,17 @@ def test_the_old_images_never_start_on_the_data_of_the_new_ones():
 
 
 def test_only_the_policy_lets_an_unrehearsed_version_go_live_and_never_a_failed_one():
-    assert all(path[Stage.REHEARSE] is Signal.PASSED for path, _ in paths(allows_unrehearsed=False) if Stage.PREPARE in path)
+    assert all(is_rehearsed(path) for path, _ in paths(allows_unrehearsed=False) if Stage.PREPARE in path)
     for path, result in (each for each in ALL if Stage.BACK_UP in each[0]):
-        assert path.get(Stage.COMPARE) in (None, Signal.FAILED)
-        assert ("not rehearsed" in describe("shop", result).text) == (path[Stage.REHEARSE] is not Signal.PASSED)
+        assert path.get(Stage.COMPARE) in (None, Signal.FAILED, Signal.EXCUSED)
+        assert ("not rehearsed" in describe("shop", result).text) != is_rehearsed(path)
 
 
 def test_images_are_blamed_only_for_their_own_failure():
     for path in (path for path, result in ALL if result and result.is_blamed):
-        assert path.get(Stage.COMPARE) is Signal.PASSED or Signal.FAILED in (path.get(Stage.APPLY), path.get(Stage.WATCH))
+        assert path.get(Stage.COMPARE) is Signal.PASSED or Signal.FAILED in map(
+            path.get, (Stage.APPLY, "reconnect", Stage.WATCH)
+        )
         assert path.get(Stage.RESTART) not in (Signal.FAILED, Signal.FAULT)
 
 
@@ -130,4 +137,4 @@ def test_an_undone_update_names_what_cannot_go_back():
     ],
 )
 def test_a_response_is_worse_by_its_class(before, after, is_worse):
-    assert bool(why_worse(before={"web:80": before}, after={"web:80": after, "new:80": None})) == is_worse
+    assert bool(worse_ports(before={"web:80": before}, after={"web:80": after, "new:80": None})) == is_worse
