@@ -84,15 +84,15 @@ class Owner:
         return waited_s
 
     @asynccontextmanager
-    async def busy(self, name):
-        """Let a service use a whole CPU."""
+    async def busy(self, name, *, cpu_count=1):
+        """Let a service use CPU time."""
 
         async def work():
             while True:
                 await trio.sleep(1)
                 for process in self.world.processes():
                     if process.model.service == name:
-                        process.cpu_s += 1
+                        process.cpu_s += cpu_count
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(work)
@@ -185,6 +185,17 @@ def test_a_first_up_fails_soon_if_a_service_always_ends_at_once(condition, play)
             await me.up({"db": service("db", DEFECT="exits") | CHECKED, "web": web})
         assert me.took_s < 30
         assert next(at_s for at_s, report in me.reports if report.kind == "note" and "status 1" in report.text) < 10
+
+    play(story)
+
+
+@pytest.mark.parametrize(("cpu_count", "error"), [(0.4, "does not stay up"), (1, "is not ready after 41")])
+def test_only_a_crash_loop_of_long_attempts_gets_the_whole_start_limit(cpu_count, error, play, short_limit):
+    async def story(me):
+        async with me.busy("db", cpu_count=cpu_count):
+            with pytest.raises(FormationError, match=error):
+                await me.up({"db": service("db", DEFECT="exits") | CHECKED})
+        assert me.took_s < 50
 
     play(story)
 

@@ -14,6 +14,8 @@ STEADY_S = 10.0
 CRASH_LOOP_S_MAX = 20.0
 # The pause between two attempts grows with the age of the loop, up to 30 s.
 FAILING_S_MAX = 45.0
+# With the pauses between them, attempts that end at once use less, even in an emulated guest.
+ATTEMPT_CPU_PERCENT = 60
 
 
 class StartWatch:
@@ -24,6 +26,7 @@ class StartWatch:
         self._now_s = self._down_at_s = self._well_at_s = self._silent_at_s = now_s
         self._is_first_poll = True
         self._is_old_loop = False
+        self._is_in_long_attempt = False
         self.is_up = False
         self.is_failing = False
         self.is_looping = False
@@ -40,6 +43,7 @@ class StartWatch:
         has_recovered = vm.is_serving and (is_checked or now_s - self._silent_at_s >= STEADY_S)
         self.is_failing = vm.is_current and vm.is_failing and not has_recovered
         self.is_looping = self.is_failing and reason is Reason.CRASH_LOOP
+        self._is_in_long_attempt = vm.load.cpu_percent >= ATTEMPT_CPU_PERCENT
         self.is_up = vm.is_current and vm.phase is VmPhase.RUNNING and not self.is_failing and spec.job is None
         # A guest that boots again has not recovered yet. One that has never been healthy may only be slow, as in a trial.
         is_slow = vm.phase is not VmPhase.RUNNING and reason in (Reason.STARTING, Reason.UNHEALTHY)
@@ -56,15 +60,14 @@ class StartWatch:
         """How long it has been up."""
         return self._now_s - self._down_at_s
 
-    def has_given_up(self, *, excused_at_s: float, is_patient: bool, is_busy: bool) -> bool:
+    def has_given_up(self, *, excused_at_s: float, is_patient: bool) -> bool:
         """Whether it keeps failing, although it has had another attempt since it last had an excuse.
 
         Args:
           excused_at_s: when something that it may need was last on its way.
           is_patient: no working version is kept waiting, so only a service that ends at once is given up.
-          is_busy: it computes, so it may be in an attempt that succeeds.
         """
-        if not self.is_failing or (is_patient and (is_busy or not self.is_looping)):
+        if not self.is_failing or (is_patient and (self._is_in_long_attempt or not self.is_looping)):
             return False
         excused_at_s = max(excused_at_s, self._well_at_s)
         age_s = math.inf if is_patient and self._is_old_loop else excused_at_s - self._well_at_s

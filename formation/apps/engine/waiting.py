@@ -273,7 +273,7 @@ class Waiter:
     def _check_stays_up(self, vm: ObservedVm, watch: StartWatch, *, is_patient: bool) -> None:
         if vm.is_on_trial or not watch.is_failing:
             return
-        if watch.has_given_up(excused_at_s=self._excused_at_s(vm.spec), is_patient=is_patient, is_busy=vm.load.is_busy):
+        if watch.has_given_up(excused_at_s=self._excused_at_s(vm.spec), is_patient=is_patient):
             raise self.failure(vm, f"does not stay up: {vm.reason}")
 
     def _check_dependencies(self, spec: VmSpec) -> None:

@@ -17,7 +17,7 @@ from formation.core.units import MIB
 START_TIMEOUT_S = 300.0
 # An endless loop looks like progress too.
 PROGRESS_S_MAX = 2 * 3600.0
-# More than a health check each second costs an emulated guest.
+# A service's figure includes its health checks, which take at most a tenth of the time until one has passed.
 BUSY_CPU_PERCENT = 20
 # More than a log file gains during a start.
 GROWTH_BYTES_MIN = 16 * MIB

@@ -19,6 +19,11 @@ START_INTERVAL_S = 1.0
 FIRST_INTERVAL_S = 0.25
 # After the start period, the pause grows to this share of the time since, up to the check's interval.
 LATE_INTERVAL_SHARE = 0.1
+# Failing checks must neither slow a start down, nor look like its progress. So they rest for nine times their duration.
+REST_FACTOR = 9
+# A check that hangs uses no CPU, and a quick start must not wait for a long rest.
+REST_S_MAX = 10.0
+REST_AGE_SHARE_MAX = 0.25
 
 
 class Health(StrEnum):
@@ -59,12 +64,14 @@ class HealthTracker:
         """Forget the recent failures, because the guest was paused."""
         self._failed_count = 0
 
-    def pause_s(self, now_s: float) -> float:
-        """How long to wait before the next check."""
+    def pause_s(self, now_s: float, *, took_s: float = 0.0) -> float:
+        """How long to wait after a check that has taken `took_s`."""
         if self._has_passed:
             return self._check.interval_s
-        early_s = min(max(FIRST_INTERVAL_S, (now_s - self._started_at_s) / 2), START_INTERVAL_S)
-        return min(max(early_s, (now_s - self._late_at_s) * LATE_INTERVAL_SHARE), self._check.interval_s)
+        age_s = now_s - self._started_at_s
+        early_s = min(max(FIRST_INTERVAL_S, age_s / 2), START_INTERVAL_S)
+        usual_s = min(max(early_s, (now_s - self._late_at_s) * LATE_INTERVAL_SHARE), self._check.interval_s)
+        return max(usual_s, min(REST_FACTOR * took_s, REST_AGE_SHARE_MAX * age_s, REST_S_MAX))
 
 
 def check_program(check: HealthCheck) -> tuple[str, ...]:

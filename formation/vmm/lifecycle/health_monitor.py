@@ -57,6 +57,7 @@ async def watch_health(
     probe = _Probe(vm, check, runtime, find_secrets if digests_of(spec) else None)
     post_at_s = trio.current_time() + LATE_S
     while True:
+        began_s = trio.current_time()
         why = await _run_unpaused(probe, vm) if _can_respond(runtime) else None
         if why is None or not _can_respond(runtime):
             tracker.forgive()
@@ -71,7 +72,8 @@ async def watch_health(
                 post_at_s = trio.current_time() + ERROR_INTERVAL_S
                 prefix = NOT_HEALTHY_YET if tracker.state is Health.STARTING else f"{CHECK_FAILED}{check.retries} times: "
                 context.post(vm, HealthChanged(tracker.state, prefix + why, may_restart=spec.restart is not Restart.NEVER))
-        await trio.sleep(tracker.pause_s(trio.current_time()))
+        now_s = trio.current_time()
+        await trio.sleep(tracker.pause_s(now_s, took_s=now_s - began_s))
 
 
 def _can_respond(runtime: RuntimeState) -> bool:

@@ -1,7 +1,8 @@
 from __future__ import annotations
 
 from formation.core.health import HealthCheck
-from formation.vmm.guest.health import FIRST_INTERVAL_S, START_INTERVAL_S, Health, HealthTracker, check_program
+from formation.core.spec.progress import BUSY_CPU_PERCENT
+from formation.vmm.guest.health import FIRST_INTERVAL_S, REST_S_MAX, START_INTERVAL_S, Health, HealthTracker, check_program
 
 CHECK = HealthCheck(port=80, interval_s=10, retries=3, start_period_s=60)
 
@@ -28,6 +29,15 @@ def test_frequent_checks_before_the_first_success_do_not_use_up_the_retries() ->
     while not tracker.note(is_healthy=False, now_s=now_s):
         now_s += tracker.pause_s(now_s)
     assert 90 <= now_s < 110
+
+
+def test_costly_checks_before_the_first_success_do_not_look_like_progress() -> None:
+    tracker = HealthTracker(HealthCheck(port=80, interval_s=1), now_s=0)
+    assert tracker.pause_s(2, took_s=0.5) == START_INTERVAL_S
+    assert 100 * 0.5 / (0.5 + tracker.pause_s(20, took_s=0.5)) < BUSY_CPU_PERCENT
+    assert tracker.pause_s(100, took_s=30) == REST_S_MAX
+    tracker.note(is_healthy=True, now_s=101)
+    assert tracker.pause_s(101, took_s=0.5) == 1
 
 
 def test_only_consecutive_failures_count() -> None:
