@@ -1,7 +1,8 @@
 """Docker's JSON documents. Pure.
 
-Each field is listed here, so nothing else of a record can reach a reader. Variables, commands, health checks, their output and
-mounts are always empty. Clients in Go dereference the nested objects without a check, so those are always present.
+Each field is listed here, so nothing else of a record can reach a reader. Variables, health checks, their output and mounts are
+always empty, and the command is a placeholder. Clients in Go dereference the nested objects without a check, so those are
+always present.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ from formation.node.features.docker_api.listing import CREATED, EXITED, PAUSED, 
 API_VERSION, API_VERSION_MIN = "1.45", "1.24"
 ENGINE_VERSION = "26.1.0"
 """The engine that has this API. Some clients choose their requests by it."""
+# No engine has a container without a command, and clients such as Glances fail on one.
+_HIDDEN_COMMAND = "(hidden)"
 _NEVER = "0001-01-01T00:00:00Z"
 # The end of the year 9999. Other nodes write the times in a record.
 _TIME_S_MAX = 253_402_300_799
@@ -105,7 +108,7 @@ def summary(host: Host, container: Container, *, now_ms: int) -> Document:
         "Names": [f"/{container.name}"],
         "Image": container.record.spec.image_name,
         "ImageID": container.record.spec.image,
-        "Command": "",
+        "Command": _HIDDEN_COMMAND,
         "Created": container.record.created_ms // 1000,
         "Ports": ports,
         "Labels": container.labels,
@@ -125,7 +128,7 @@ def inspection(host: Host, container: Container) -> Document:
         "Id": container.id,
         "Name": f"/{container.name}",
         "Created": _time(container.record.created_ms),
-        "Path": "",
+        "Path": _HIDDEN_COMMAND,
         "Args": [],
         "State": _state(container),
         "Image": spec.image,
@@ -148,7 +151,7 @@ def inspection(host: Host, container: Container) -> Document:
             "Tty": options.has_terminal,
             "OpenStdin": options.has_open_input,
             "Env": [],
-            "Cmd": [],
+            "Cmd": [_HIDDEN_COMMAND],
             "Entrypoint": [],
         },
         "NetworkSettings": {

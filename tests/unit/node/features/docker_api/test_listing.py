@@ -20,7 +20,7 @@ from formation.core.model.workload.member import AppMember
 from formation.core.model.workload.private import PrivateConfig
 from formation.core.spec import PortMap, VmPhase, VmStatus
 from formation.net.dns.index import Presence
-from formation.node.features.docker_api.documents import Host, summary
+from formation.node.features.docker_api.documents import Host, inspection, summary
 from formation.node.features.docker_api.events import events_between
 from formation.node.features.docker_api.listing import Service, list_containers, with_gated
 from formation.node.features.docker_api.log_frames import STDERR, STDOUT, LogFrames
@@ -150,3 +150,10 @@ def test_a_proxy_keeps_its_route_while_an_update_holds_the_requests():
     gates = {(service().record.owner, "shop"): Gate.CLOSED}
     assert with_gated(stopped, before, gates) == with_gated({}, before, gates) == before
     assert with_gated(stopped, before, {}) == with_gated(stopped, {}, gates) == stopped != before
+
+
+def test_a_container_has_a_placeholder_for_its_command():
+    (container,) = list_containers([service()]).values()
+    host = Host(id="", name="", architecture="amd64", cpu_count=1, memory_bytes=1, subnet=IPv4Network("10.213.0.0/16"))
+    shown = inspection(host, container)
+    assert [*shown["Config"]["Cmd"], shown["Path"], summary(host, container, now_ms=0)["Command"]] == ["(hidden)"] * 3
