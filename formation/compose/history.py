@@ -18,6 +18,8 @@ class History:
     """The newest is last. Their volumes exist."""
     volumes: frozenset[str] = frozenset()
     """The app's volumes that exist."""
+    account_volumes: frozenset[str] = frozenset()
+    """All named volumes of its account."""
     unrecorded_copies: frozenset[tuple[str, str]] = frozenset()
     """The service and guest path of each copy in a release without `bind_mounts`."""
     older_nodes: tuple[str, ...] = ()

@@ -10,9 +10,12 @@ from __future__ import annotations
 import base64
 import hashlib
 import re
+from collections.abc import Collection
 
+from formation.core.errors import ConflictError
 from formation.core.ids import is_vm_id
 from formation.core.model.vm_networks import ANY, DEFAULT_NETWORK, NETWORK_NAME_LENGTH_MAX
+from formation.core.model.workload.docker_names import DOCKER_NAME_LENGTH_MAX
 from formation.core.own_names import APP_VM_SUFFIX
 from formation.core.spec import ROOT_DISK, VOLUME_NAME_LENGTH_MAX
 
@@ -66,6 +69,24 @@ def volume_name(docker_name: str) -> str:
     if _PLAIN.fullmatch(name) and len(name) <= VOLUME_NAME_LENGTH_MAX and name != ROOT_DISK:
         return name
     return _digested(_abbreviated(docker_name, VOLUME_NAME_LENGTH_MAX), docker_name, VOLUME_NAME_LENGTH_MAX)
+
+
+def volume_name_candidates(docker_name: str) -> tuple[str, ...]:
+    """Return the names that a volume with this name in Docker may have.
+
+    An app's own volume is named after the app's label and not after its project, whose name may end at any underscore.
+    """
+    ends = (found.start() for found in re.finditer("_", docker_name[:DOCKER_NAME_LENGTH_MAX]))
+    of_apps = (volume_name(app_label(docker_name[:end]) + docker_name[end:]) for end in ends)
+    return tuple(dict.fromkeys((volume_name(docker_name), *of_apps)))
+
+
+def find_volume_name(given: str, existing: Collection[str]) -> str | None:
+    """Return the existing volume with a name, here or in Docker. Raises ConflictError if that is ambiguous."""
+    found = [given] if given in existing else [name for name in volume_name_candidates(given) if name in existing]
+    if len(found) > 1:
+        raise ConflictError(f"several volumes are called {given[:64]!r} in Docker", hint=f"name one of {', '.join(found)}")
+    return found[0] if found else None
 
 
 def path_volume_name(app: str, source: str) -> str:

@@ -14,6 +14,7 @@ from formation.client.backups.guest_files import GuestFiles, Mounts, StoredDisk,
 from formation.client.copies.contents import invalid_content, unseal
 from formation.client.copies.lookup import time_text
 from formation.client.intents import now_ms
+from formation.compose.names import find_volume_name
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, NotFoundError
 from formation.core.own_names import own_volume
@@ -38,7 +39,7 @@ def find_backup(
         except NotFoundError as exc:
             errors.append(exc)
             continue
-        if choice is not None and name in _names_in(choice.found.backup):
+        if choice is not None and find_volume_name(name, _names_in(choice.found.backup)):
             return choice
         if name.startswith(app):
             errors += selection.unreadable.values() if choice is None else [_absence(choice, name)]
@@ -68,8 +69,8 @@ def mounts_in(backup: AppBackup, name: str, *, is_volume: bool) -> tuple[Mounts,
     spec = _spec_named(backup, name)
     if spec is not None and not is_volume:
         return mounts_of(spec, volumes) | _mirrored_mounts(backup, spec), ""
-    if name in volumes:
-        return of_holder(name), name
+    if volume := find_volume_name(name, volumes):
+        return of_holder(volume), volume
     if is_volume:
         raise NotFoundError(f"the backup has no volume {name}", hint=f"it has {', '.join(volumes) or 'none'}")
     directories = {_TOP / volume: (volume, volume_root(of_holder(volume), volume)[1]) for volume in volumes}

@@ -14,7 +14,7 @@ from formation.apps.backups.catalog import MACHINE_ID_LENGTH, Catalog, Found, St
 from formation.apps.backups.releases import volumes_of
 from formation.backup.target.record import AppBackup, SavedVolume
 from formation.client.copies.lookup import parse_time_ms, time_text
-from formation.compose.names import volume_name
+from formation.compose.names import volume_name, volume_name_candidates
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UsageError
 from formation.core.own_names import Origins, own_volume
 from formation.core.spec.mirrors import is_mirror_name
@@ -81,7 +81,7 @@ def parse_at(at: str | None, now_ms: int) -> int | None:
 
 def volume_names(app: str, given: str) -> tuple[str, ...]:
     """Return the full names that a user may mean: the name itself, a key of the Compose file, or Docker's name."""
-    return given, volume_name(f"{app}_{given}"), volume_name(given)
+    return given, volume_name(f"{app}_{given}"), *volume_name_candidates(given)
 
 
 def has_snapshots(backup: AppBackup) -> bool:

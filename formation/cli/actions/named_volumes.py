@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from formation.api.vms import ShownVm
 from formation.cli.framework.context import Cli
 from formation.client.vms.condition import STARTING_PHASES, copy_count, label_of
-from formation.core.errors import FormationError
+from formation.core.errors import FormationError, UsageError
 from formation.core.own_names import own_name
 
 if TYPE_CHECKING:
     from formation.client.volumes import Volumes
+
+_DOCKER_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 
 
 def volumes_of(cli: Cli) -> Volumes:
@@ -20,6 +26,30 @@ def volumes_of(cli: Cli) -> Volumes:
     from formation.client.volumes import Volumes
 
     return Volumes(cli.client, cli.signer)
+
+
+def new_volume_name(given: str, project: str = "") -> str:
+    """Return the name for a new volume. One of Docker's becomes the name under which an app will look for the volume.
+
+    Args:
+      project: by default that of this directory. Only a project tells where its name ends in the names of its own volumes.
+    """
+    from formation.compose import names
+    from formation.compose.load.project import load_project
+    from formation.core.event.apps import check_volume_names
+
+    if not _DOCKER_NAME.fullmatch(given):
+        return given
+    with suppress(UsageError):
+        check_volume_names([given])
+        return given
+    with suppress(UsageError):
+        model = load_project(directory=Path.cwd(), name=project, environ=os.environ)
+        named = {node.value_at("name") or key for key, node in model.section("volumes").items()}
+        project = "" if given in named else model.name
+    if project and given.startswith(f"{project}_"):
+        return names.volume_name(names.app_label(project) + given.removeprefix(project))
+    return names.volume_name(given)
 
 
 def named_volumes(vm: ShownVm) -> list[str]:

@@ -30,6 +30,7 @@ from formation.client.backups.guest_files import GuestFiles, locate, mounts_of
 from formation.client.copies.lookup import parse_time_ms
 from formation.client.intents import now_ms
 from formation.client.vm_request import nodes_older_than
+from formation.compose.names import find_volume_name
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, NotFoundError
 from formation.core.share import is_folder
@@ -154,7 +155,7 @@ def _app_with(cli: Cli, name: str, path: PurePosixPath) -> tuple[str, bool]:
             folders = [share.name for share in spec.shares if is_folder(share)]
             if disk := locate(mounts_of(spec, [*volumes, *folders]), path)[0]:
                 return app.name, disk in (*spec.named_volumes, *mounted_volumes(spec))
-        if name in (app.name, *volumes):
+        if name == app.name or find_volume_name(name, volumes):
             # Only a backup at a target knows the paths of the host folders.
             return app.name, name != app.name
     return "", True

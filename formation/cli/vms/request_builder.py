@@ -93,11 +93,13 @@ class RequestBuilder:
         self.fields |= {"cpu_pin": cpu_pin, "named_volumes": self.named_volumes, "shares": tuple(map(parse_share, shares))}
 
     def size_named_volumes(self, find: Callable[[str], Volume]) -> None:
-        """Give the named volumes the sizes that they have."""
+        """Give the named volumes the names and sizes that they have."""
+        found = {name: find(name) for name in self.named_volumes}
         self._volumes = tuple(
-            find(one.name).mounted_at(one.path, is_read_only=one.is_read_only) if one.name in self.named_volumes else one
+            found[one.name].mounted_at(one.path, is_read_only=one.is_read_only) if one.name in found else one
             for one in self._volumes
         )
+        self.named_volumes = self.fields["named_volumes"] = tuple(volume.name for volume in found.values())
 
     def set_health(self, text: str | None, times: Mapping[str, str | None], *, retries: int | None) -> None:
         """Set the health check. Without `text` the image's check applies, with any of `times` and `retries` overridden."""
@@ -127,6 +129,8 @@ def _is_named(text: str) -> bool:
 
 def parse_volume(text: str) -> VolumeSpec:
     """Parse `NAME[=SIZE][:PATH[:ro]]`. Without a size the result has the smallest one. Raises UsageError if it is invalid."""
+    from formation.compose.names import volume_name
+
     source, _, place = text.partition(":")
     name, equals, size = source.partition("=")
     path, _, access = place.partition(":")
@@ -134,7 +138,8 @@ def parse_volume(text: str) -> VolumeSpec:
         raise UsageError(f"--volume: {text[:80]!r} is not a volume", hint="write data=10GiB, or data=10GiB:/var/lib/data:ro")
     size_gib = disk_size_gib(size, "--volume") if equals else 1
     volume = VolumeSpec(name=name, **size_fields(size_gib), path=path or f"/mnt/{name}", is_read_only=bool(access))
-    check_volumes((volume,))
+    # An existing volume may be given by its name in Docker, which need not be valid here.
+    check_volumes((volume if equals else msgspec.structs.replace(volume, name=volume_name(name)),))
     return volume
 
 

@@ -10,7 +10,7 @@ import typer
 from formation.api.volumes import ShownVolume, VolumeUser
 from formation.cli.actions.flags import Name, NoWait, Timeout, disk_size_gib
 from formation.cli.actions.lookup import find_vm, own_account, resolver_of
-from formation.cli.actions.named_volumes import volumes_of
+from formation.cli.actions.named_volumes import new_volume_name, volumes_of
 from formation.cli.actions.usage_columns import (
     SIZE_COLUMN,
     USED_COLUMN,
@@ -117,7 +117,7 @@ def create_volume(cli: Cli, name: VolumeName, size: VolumeSize = "auto") -> None
 
     It outlives the VMs that use it, and takes no space until the first one does.
     """
-    volume = volumes_of(cli).create(name, disk_size_gib(size, "SIZE"))
+    volume = volumes_of(cli).create(new_volume_name(name), disk_size_gib(size, "SIZE"))
     _report(cli, volume, f"volume {volume.name} is created")
     cli.out.hint(f"Use it: formation vm create IMAGE --volume {volume.name}:/data")
 

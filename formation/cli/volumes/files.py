@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from formation.cli.actions.named_volumes import new_volume_name
 from formation.cli.actions.progress import Progress
 from formation.cli.framework.command import Yes, command
 from formation.cli.framework.confirm import is_confirmed
@@ -38,9 +39,7 @@ VolumeOrPath = Annotated[
         metavar="VOLUME", help="A volume, by its name here or in Docker; or a bind mount of the project, as ./data."
     ),
 ]
-AppName = Annotated[
-    str | None, typer.Option("--project-name", "-p", metavar="APP", help="The bind mount's app. Default: this directory's.")
-]
+AppName = Annotated[str | None, typer.Option("--project-name", "-p", metavar="APP", help="The app. Default: this directory's.")]
 
 
 @command(
@@ -154,20 +153,17 @@ def _volumes_of(cli: Cli) -> VolumesWithFiles:
 def _find_content(
     cli: Cli, volumes: VolumesWithFiles, name: str, app: str | None, *, may_create: bool, missing_hint: str
 ) -> Content:
-    from formation.compose.names import volume_name
-
     if "/" in name or name.startswith("."):
         return _find_bind_mount(volumes, name, app)
-    for each in (name, volume_name(name)):
-        with suppress(NotFoundError):
-            return volumes.content(each)
+    with suppress(NotFoundError):
+        return volumes.content(name)
     if own := [each for each in volumes.list() if (each.owner, each.name) == (cli.signer().account_id, name)]:
         if len(own) > 1:
             raise ConflictError(f"several VMs have a volume {name}", hint="give its id: formation volume list -o wide")
         return volumes.content(own[0].id)
     if not may_create:
         raise NotFoundError(f"there is no volume named {name[:64]!r}", hint=missing_hint)
-    return volumes.content(volumes.create(volume_name(name)).name)
+    return volumes.content(volumes.create(new_volume_name(name, app or "")).name)
 
 
 def _find_bind_mount(volumes: VolumesWithFiles, name: str, app: str | None) -> Content:

@@ -69,16 +69,20 @@ class Volumes:
         return tuple(map(_volume_of, self._api.fetch(LIST_VOLUMES)))
 
     def get(self, name: str) -> Volume:
-        """Find one of this account's named volumes by name, or any volume by id.
+        """Find one of this account's named volumes by its name here or in Docker, or any volume by id.
 
         Raises:
           NotFoundError: there is no such volume.
+          ConflictError: several volumes have that name in Docker.
         """
+        from formation.compose.names import find_volume_name
+
         volumes = self.list()
         if found := next((volume for volume in volumes if volume.id == name), None):
             return found
         account = self._find_signer().account_id
-        own = [volume for volume in volumes if (volume.owner, volume.name) == (account, name)]
+        stored = find_volume_name(name, {volume.name for volume in volumes if volume.owner == account})
+        own = [volume for volume in volumes if (volume.owner, volume.name) == (account, stored)]
         if found := next((volume for volume in own if volume.is_named), None):
             return found
         if own:

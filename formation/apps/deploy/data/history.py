@@ -38,6 +38,7 @@ def history_of(observed: Observed) -> History:
         _layout_of(observed),
         bind_mounts=tuple(replace(each, digest="") for each in recorded),
         volumes=volumes,
+        account_volumes=frozenset(observed.volumes),
         unrecorded_copies=frozenset(_unrecorded_copies(newest.values())),
         older_nodes=observed.nodes_without_sizing,
         networks=_network_table(observed),

@@ -101,7 +101,11 @@ class Storage:
         elif mount.action != "volume" and is_on_nas(definition):
             map_nas_mount(mount, key, definition.entries["driver_opts"], subpath="" if subpath == "." else subpath)
         elif mount.action == "volume" or _is_disk(mount, key, definition):
-            name = names.volume_name(definition.value_at("name") or (key if is_external else f"{draft.app}_{key}"))
+            docker_name = definition.value_at("name") or (key if is_external else f"{draft.app}_{key}")
+            # An external volume may be another app's own.
+            candidates = names.volume_name_candidates(docker_name) if is_external else ()
+            existing = (each for each in candidates if each in self._history.account_volumes)
+            name = next(existing, names.volume_name(docker_name))
             place, origin = f"volume:{name}", key
             if subpath != ".":
                 place, origin = f"{place}/{subpath}", f"{key}/{subpath}"

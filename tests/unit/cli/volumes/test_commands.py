@@ -5,6 +5,8 @@ import time
 import pytest
 
 from formation.api.volumes import ShownCopy, ShownVolume
+from formation.cli.actions.named_volumes import new_volume_name
+from formation.compose.names import volume_name
 from tests.unit.cli.conftest import Run
 from tests.unit.cli.fake_node import FakeNode
 
@@ -70,3 +72,20 @@ def test_a_volume_without_a_size_is_the_named_one(run: Run, node: FakeNode, give
     (spec,) = (vm["spec"] for vm in node.vms.values() if vm["spec"]["name"] == "db")
     assert (list(spec["named_volumes"]), spec["failover_s"]) == (["data"], 0)
     assert spec["volumes"][0] == {"name": "data", "size_gib": 7, "path": "/srv", "is_read_only": True}
+
+
+def test_commands_take_a_volumes_name_in_docker(run: Run, node: FakeNode, give):
+    give(name=(stored := volume_name("my-shop_data")))
+    assert stored in run("volume", "show", "my_shop_data").out
+    assert run("run", "-d", "--name", "db", "-v", "my_shop_data:/srv", "hello").status == 0
+    (spec,) = (vm["spec"] for vm in node.vms.values() if vm["spec"]["name"] == "db")
+    assert [*spec["named_volumes"], spec["volumes"][0]["name"]] == [stored, stored]
+
+
+def test_a_new_volume_gets_the_name_that_the_project_will_look_for(tmp_path, monkeypatch):
+    model = "name: my_shop\nservices: {web: {image: a}}\nvolumes: {data: {}, my_shop_media: {external: true}}"
+    (tmp_path / "compose.yaml").write_text(model)
+    monkeypatch.chdir(tmp_path)
+    assert new_volume_name("my_shop_data") == volume_name("my-shop_data")
+    assert new_volume_name("my_shop_media") == volume_name("my_shop_media")
+    assert [new_volume_name(name) for name in ("a--b", "blog_data")] == ["a--b", "blog-data"]

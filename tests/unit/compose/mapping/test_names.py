@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from formation.compose import names
+from formation.core.errors import ConflictError
 from formation.core.ids import check_label
 from formation.core.model.vm_networks import check_network_name
 from formation.core.spec import VolumeSpec, check_volumes
@@ -38,3 +40,15 @@ def test_any_name_in_a_file_gives_valid_names(project: str, key: str) -> None:
     volumes = (names.volume_name(key), names.volume_name(f"{app}_{key}"), names.path_volume_name(app, key))
     for name in (*volumes, names.anonymous_volume_name(app, key, "/data")):
         check_volumes((VolumeSpec(name=name, size_gib=1, path="/data"),))
+
+
+@pytest.mark.parametrize("project", ["shop", "my_shop", "my-shop", "a_b_c", "long_" * 12 + "name"])
+def test_a_volume_is_found_by_its_name_in_docker(project: str) -> None:
+    stored = names.volume_name(f"{names.app_label(project)}_db_data")
+    assert names.find_volume_name(f"{project}_db_data", {stored, "other"}) == stored
+    assert names.find_volume_name(f"{project}_db", {stored, "other"}) is None
+
+
+def test_a_name_in_docker_that_fits_two_volumes_means_neither() -> None:
+    with pytest.raises(ConflictError, match="several volumes"):
+        names.find_volume_name("a_b_c", {names.volume_name("a_b_c"), names.volume_name("a-b_c")})
