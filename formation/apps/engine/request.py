@@ -30,6 +30,7 @@ class _Options(msgspec.Struct, frozen=True, kw_only=True):
     succeeded: frozenset[str]
     recreated: frozenset[str]
     kept_roots: frozenset[str] = frozenset()
+    full_roots: frozenset[str] = frozenset()
     restarts_with: dict[str, tuple[str, ...]]
     stopped: frozenset[str]
     started: frozenset[str] = frozenset()

@@ -261,6 +261,7 @@ class ServicePlanner:
             # Only a definition that has worked is worth going back to.
             has_worked = vm.has_been_up or self._observed.applied is not None
             has_trial = has_worked and spec.job is None and not (vm.is_standby or vm.is_finished)
+            has_trial = has_trial and self._service.name not in self._target.full_roots
             steps.append(RedefineVm(spec, has_trial=has_trial, has_fresh_root=has_fresh_root))
         steps += [*sends, StartVm(spec.name)]
         if not vm.is_standby:
@@ -495,6 +496,8 @@ class ServicePlanner:
         spec = self._specs[0]
         if spec.job is not None:
             return "it is a job"
+        if self._service.name in self._target.full_roots:
+            return "its root disk is full, so its files there are discarded first, and no revert brings them back"
         if spec.is_app_vm:
             return "its host directories or its image change, so all of its services restart too"
         if namespace_owners(spec) or any(spec.name in namespace_owners(each.spec) for each in self._target.services):

@@ -247,6 +247,8 @@ class Target:
     """Services that restart with a fresh root disk even if nothing has changed."""
     kept_roots: frozenset[str] = frozenset()
     """Services that keep their root disks although their definitions change."""
+    full_roots: frozenset[str] = frozenset()
+    """Those of `recreated` whose root disk has no room for two roots. They get neither a stand-in nor a trial."""
     restarts_with: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """For each service, those after whose update it restarts."""
     stopped: frozenset[str] = frozenset()

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from formation.apps.deploy.data.common_paths import PathUse
 from formation.apps.deploy.data.files_only import with_files_only
+from formation.apps.deploy.data.full_roots import full_roots
 from formation.apps.deploy.data.kept_roots import kept_roots
 from formation.apps.deploy.data.losses import data_questions
 from formation.apps.deploy.data.sharing import sharing_questions
@@ -99,6 +100,7 @@ def wanted_by(
     if request.files_only is not None:
         target = with_files_only(target, observed, request.files_only)
     target = dataclasses.replace(target, kept_roots=kept_roots(target, sources.by_service, observed))
+    target = dataclasses.replace(target, full_roots=full_roots(session, target, observed))
     transfers = plan_transfers(session, app, target, observed, prefer=request.prefer)
     target = dataclasses.replace(transfers.added_to(target, may_delete=yes), stopped=request.stopped)
     questions = (

@@ -28,7 +28,7 @@ enum {
     FROM_DESCRIPTOR = 4,
 };
 
-#define DISK_FULL "the app VM's root disk is full; free space in its services or on its node, or use formation vm resize --disk"
+#define DISK_FULL "the app VM's root disk is full; free space in it or on its node, or use up --force-recreate or formation vm resize --disk"
 
 /* overlayfs becomes read-only if it cannot create its work directory. */
 static const char *write_failure(const char *path) {
