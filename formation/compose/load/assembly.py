@@ -27,6 +27,8 @@ class Assembler:
     report: Report
     home: str
     """What `~` stands for."""
+    interpolates: bool = True
+    """Otherwise a text that names a variable stays as it was written, whatever the type of its key."""
     named_paths: set[Path] = field(default_factory=set)
     """The files that `include` and `extends` have read."""
     _documents: dict[Path, list[Node]] = field(default_factory=dict)
@@ -62,7 +64,7 @@ class Assembler:
                 included = self._include(entries.pop("include", None), variables, (*chain, path))
                 own = self._extend_all(document.with_value(entries), included, path, variables)
                 model = settle(self._merge(model, merge(included, own)))
-        return add_build_defaults(resolve_variables(model, variables), directory)
+        return add_build_defaults(resolve_variables(model, variables) if self.interpolates else model, directory)
 
     def _merge(self, base: Node, override: Node) -> Node:
         return self.report.spend_on(merge(base, override), has_text=False)
@@ -71,11 +73,12 @@ class Assembler:
         self._load_count += 1
         if self._load_count > LOAD_COUNT_MAX:
             raise self.report.fatal(named_at or Location(path, 0), f"more than {LOAD_COUNT_MAX} files are included or extended")
-        scope = Scope(report=self.report, directory=directory, home=self.home)
+        scope = Scope(report=self.report, directory=directory, home=self.home, keeps_variables=not self.interpolates)
         converted = []
         for document in self.documents(path, named_at):
             known_count = len(self.report.errors)
-            interpolated = interpolate(self.report.spend_on(document), variables, self.report)
+            self.report.spend_on(document)
+            interpolated = interpolate(document, variables, self.report) if self.interpolates else document
             # A value that could not be interpolated would cause a second, misleading error.
             if len(self.report.errors) == known_count:
                 converted.append(scope.convert(DOCUMENT, interpolated))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 from formation.compose.definition import Location
@@ -24,6 +24,15 @@ _ESCAPE_HINT = "write ${NAME} or ${NAME:-default}, or $$ for a literal $"
 def names_variable(text: str) -> bool:
     """Whether interpolation would look a variable up."""
     return any(not found["escaped"] for found in _START.finditer(text))
+
+
+def variable_uses(text: str) -> Iterator[tuple[str, str, str]]:
+    """Yield the name of each variable that a text looks up, with its operator and the text after that, if it has any."""
+    for found in _START.finditer(text):
+        if name := found["bare"] or found["name"]:
+            operator = (found["operator"] or "").strip(":}")
+            has_argument = operator and "}" in text[found.end() :]
+            yield name, operator, text[found.end() : closing_brace(text, found.end())] if has_argument else ""
 
 
 def expand(text: str, variables: Mapping[str, str], report: Report, location: Location) -> str:

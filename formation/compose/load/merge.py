@@ -73,7 +73,7 @@ def _has_other_driver(base: Node, override: Node) -> bool:
 def _identity(item: Node, index: int, keys: Keys) -> Hashable:
     if keys[:1] != ("services",):
         return index
-    if keys[2:] in _IDENTITIES:
+    if keys[2:] in _IDENTITIES and isinstance(item.value, dict):
         defaults = {"host_ip": "0.0.0.0"}  # noqa: S104 - nothing is bound here
         return tuple(str(item.value_at(key, default=defaults.get(key))) for key in _IDENTITIES[keys[2:]])
     is_set = keys[-1] in _SETS or keys[2:3] == ("extra_hosts",)

@@ -11,6 +11,7 @@ from formation.compose.load.assembly import Assembler
 from formation.compose.load.discovery import Sources, default_env_files, find_sources, normalise_name, split_list
 from formation.compose.load.interpolation import interpolate
 from formation.compose.load.model import SECTIONS, Node, Project, Report
+from formation.compose.load.pre_start import with_hook_jobs
 from formation.compose.load.resolution import (
     add_defaults,
     check_service,
@@ -37,6 +38,10 @@ def load_project(
     services: Sequence[str] = (),
     environ: Mapping[str, str],
     is_confined: bool = False,
+    interpolates: bool = True,
+    reads_env_files: bool = True,
+    checks_services: bool = True,
+    adds_hook_jobs: bool = True,
 ) -> Project:
     """Find, read and merge a project's files.
 
@@ -46,6 +51,7 @@ def load_project(
       project_directory: the base of relative paths in the files; by default the first file's directory.
       services: only these and their dependencies are active. Empty: all that the profiles enable.
       is_confined: no file outside `directory` may be read.
+      interpolates, reads_env_files, checks_services, adds_hook_jobs: a project that lacks such a step can only be printed.
 
     Raises:
       ComposeError: with every error that could be found.
@@ -55,27 +61,29 @@ def load_project(
         files, directory=directory, project_directory=project_directory, env_files=env_files, environ=environ, report=report
     )
     report.raise_errors()
-    assembler = Assembler(report, environ.get("HOME") or os.path.expanduser("~"))
+    assembler = Assembler(report, environ.get("HOME") or os.path.expanduser("~"), interpolates=interpolates)
     chosen = _chosen_name(name, sources, assembler)
     name = chosen or _default_name(sources, report)
     variables = {**sources.variables, "COMPOSE_PROJECT_NAME": name}
     model = report.spend_on(assembler.load(sources.files, sources.directory, variables))
     report.raise_errors()
     model = _with_sections(model, report)
+    if adds_hook_jobs:
+        model = update(model, ("services",), lambda services: with_hook_jobs(services, report))
     _check_counts(model.entries["services"], report)
     model = update(model, ("services", "*"), add_defaults)
     section = model.entries["services"]
     # Without profiles, the one with the empty name is active, as in `profiles: [${PROFILE:-}]`.
     profiles = profiles or split_list(variables.get("COMPOSE_PROFILES", "")) or [""]
     selected = select_services(section, profiles, services, report)
-    active = {key: read_files(service, variables, report) for key, service in selected.items()}
-    for key, service in active.items():
+    active = {key: read_files(each, variables, report) for key, each in selected.items()} if reads_env_files else selected
+    for key, service in active.items() if checks_services else ():
         check_service(key, service, model, report)
     report.raise_errors(model)
     entries = model.entries | {"services": section.with_value(active)}
     if any(service.get("networks", "default") for service in active.values()):
         entries["networks"] = entries["networks"].derive({"default": {}, **entries["networks"].entries})
-    named_paths = assembler.named_paths.union(*(_named_paths(service, model) for service in selected.values()))
+    named_paths = assembler.named_paths.union(*(_named_paths(service, model) for service in selected.values() if interpolates))
     # It may be a link.
     named_paths.update(() if env_files else default_env_files(sources.directory, environ))
     return Project(

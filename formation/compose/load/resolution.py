@@ -45,6 +45,9 @@ def add_build_defaults(model: Node, directory: Path) -> Node:
     """Give each `build` a context and a Dockerfile."""
 
     def complete(build: Node) -> Node:
+        if isinstance(build.value, str):
+            # It names a variable, and the project is not interpolated.
+            return build
         dockerfile = (
             {} if "dockerfile_inline" in build.entries else {"dockerfile": Node("Dockerfile", build.location, is_default=True)}
         )

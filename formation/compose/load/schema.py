@@ -31,11 +31,13 @@ class Scope:
     home: str
     key: str = ""
     """The dotted path of the value, for messages."""
+    keeps_variables: bool = False
+    """The file is not interpolated, so no rule can read a text that names a variable."""
 
     def convert(self, rule: Rule, node: Node, key: str = "") -> Node | None:
         """Apply a rule to the value below `key`. If it is invalid, report that and return None."""
         scope = replace(self, key=f"{self.key}.{key.partition('=')[0][:80]}".lstrip(".")) if key else self
-        if node.tag == "!reset":
+        if node.tag == "!reset" or (self.keeps_variables and isinstance(node.value, str) and names_variable(node.value)):
             return node
         try:
             converted = rule(node, scope)
@@ -419,7 +421,7 @@ _ATTACHMENT = _record(
         "driver_opts": _labels,
     }
 )
-_HOOK = _record({"command": _command, "environment": _variables, "privileged": _boolean, **_all(_text, "user working_dir")})
+_HOOK = {"command": _command, "environment": _variables, "privileged": _boolean, **_all(_text, "user working_dir")}
 _ENV_FILE = _record({"path": _path, "required": _boolean, "format": _one_of("raw", "")}, short="path", required=("path",))
 
 SERVICE = _record(
@@ -435,7 +437,8 @@ SERVICE = _record(
         **_all(_text_or_texts, "dns dns_search tmpfs"),
         **_all(_labels, "labels annotations sysctls storage_opt"),
         **_all(_command, "command entrypoint"),
-        **_all(_list(_HOOK), "post_start pre_stop"),
+        **_all(_list(_record(_HOOK)), "post_start pre_stop"),
+        "pre_start": _list(_record({**_HOOK, "image": _text, "per_replica": _boolean})),
         "build": _BUILD,
         "configs": _list(_file_reference("/")),
         "depends_on": _mapping(_dependency, is_list_allowed=True),

@@ -100,12 +100,7 @@ ROWS = (
         ("volumes_from post_start pre_stop", FULL, "the service runs in the app VM"),
         ("dns dns_search", PARTIAL, "[only in an app VM](dns.md#other-name-servers)"),
         ("external_links", IGNORED, "other apps' services are found by name in a network that both join"),
-        (
-            "pre_start",
-            REFUSED,
-            "this hook is not run",
-            "move the command into the entrypoint, or into a service that this one awaits with service_completed_successfully",
-        ),
+        ("pre_start", PARTIAL, "each hook is a job, which runs when it is new or has changed, and lacks anonymous volumes"),
         ("use_api_socket", PARTIAL, "the read-only [Docker API](access.md#the-docker-api), without registry logins"),
         ("provider models", REFUSED, "it needs a Docker plug-in"),
         ("credential_spec", REFUSED, "it is for Windows containers"),

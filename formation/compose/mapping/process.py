@@ -100,6 +100,9 @@ def map_health(draft: Draft) -> None:
     if check is None and (draft.node.value_at("healthcheck", "disable") or words[:1] == ["NONE"]):
         draft.fields["health"] = None
         return
+    if node.value_at("start_interval") and not node.get("start_period"):
+        message = "healthcheck.start_interval requires healthcheck.start_period to be set"
+        draft.error(draft.at("healthcheck", "start_interval"), message, "add start_period, or remove start_interval")
     timing = {
         name: _clamped(draft, value, f"healthcheck.{key}", low, high)
         for key, name, low, high in _HEALTH_TIMING

@@ -161,7 +161,10 @@ def test_difference_from_docker_is_a_warning(tmp_path: Path, keys: str, rest: st
         ("environment: [DB=10.0.2.2:5432]", "  db: {image: x, networks: {default: {ipv4_address: 10.0.2.2}}}", "name db"),
         ('ports: ["1000-3000:1000-3000"]', "", "2001 ports"),
         ('ports: ["80:80", "80:81"]', "", "two guest ports"),
-        ("pre_start: [{command: x}]", "", "hook"),
+        ("pre_start: [{command: x, per_replica: true}]", "", "each replica"),
+        ("pre_start: [{command: x}]", "  web-pre-start-1: {image: x}", "needs the name web-pre-start-1"),
+        ("container_name: one", "  db: {image: x, container_name: one}", "already in use by db"),
+        ("healthcheck: {test: x, start_interval: 1s}", "", "requires healthcheck.start_period"),
         ("platform: linux/arm/v7", "", "linux/amd64 or linux/arm64"),
         ("platform: linux/arm64, deploy: {placement: {constraints: [node.platform.arch==x86_64]}}", "", "excludes linux/arm64"),
         ("deploy: {placement: {constraints: [node.platform.os == windows]}}", "", "allows no platform"),
@@ -326,3 +329,16 @@ def test_private_applies_to_hostnames_and_tcp_ports(tmp_path):
 def test_the_redirect_to_https_is_recorded_only_if_the_file_sets_it(tmp_path):
     routes = [web(tmp_path, f"x-formation: {{hostname: a.b{option}}}").routes[0] for option in ("", ", https_redirect: false")]
     assert [route.redirects is False for route in routes] == [False, True]
+
+
+def test_pre_start_hooks_are_jobs_between_a_service_and_its_dependencies(tmp_path: Path) -> None:
+    hooks = "pre_start: [{command: migrate, environment: {B: hook}}, {image: tool, user: root}]"
+    keys = f'{hooks}, environment: {{A: a, B: b}}, volumes: ["data:/data"], ports: ["80:80"], depends_on: [db]'
+    services = {each.name: each for each in load(tmp_path, one(keys, "  db: {image: x}\nvolumes: {data: {}}")).services}
+    assert list(services) == ["db", "web-pre-start-1", "web-pre-start-2", "web"]
+    first, second = services["web-pre-start-1"], services["web-pre-start-2"]
+    assert (first.image, second.image, first.private.env) == ("app", "tool", {"A": "a", "B": "hook"})
+    assert "job" in first.fields
+    assert not first.fields.get("publish")
+    assert first.fields["guest"].shared == services["web"].fields["guest"].shared != ()
+    assert Dependency(name="shop-web-pre-start-2", condition=Condition.COMPLETED) in services["web"].fields["depends_on"]
