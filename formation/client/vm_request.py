@@ -141,9 +141,15 @@ def image_fields_of(image: Mapping[str, Any], *, keeps_data: bool) -> dict[str, 
 
 def desire_of(vm: VmRecordJson, phase: str, *, is_restart: bool = False, restore: str = "") -> VmDesired:
     """Build the event that sets a VM's desired phase. `is_restart` boots it again, and `restore` does so from a snapshot."""
+    from formation.core.errors import ConflictError
     from formation.core.event import VmDesired
+    from formation.core.model.workload.member import names_one_off
     from formation.core.spec import Desired
 
+    is_one_off = names_one_off(name=vm["spec"]["name"], stands_in_for=vm["spec"].get("stands_in_for", ""))
+    if is_one_off and phase != Desired.STOPPED:
+        # It would run its service's own command, beside that service and on the same data.
+        raise ConflictError(f"{vm['spec']['name']} is a one-off, which can only be stopped", hint="use formation compose run")
     generation = vm["spec"]["generation"] + 1
     boot_generation = generation if is_restart or restore else vm["spec"]["boot_generation"]
     return VmDesired(desired=Desired(phase), generation=generation, boot_generation=boot_generation, restore=restore)

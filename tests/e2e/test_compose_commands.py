@@ -101,17 +101,36 @@ def test_run_beside_the_service_shares_only_its_volumes(play):
             "compose run --rm app sh -c 'ls . /scratch; cat data/row; echo 2 >data/row; echo x >lost'",
             ".: data entry /scratch: 1",
         ),
-        ("compose run -u 0 --entrypoint 'sh -c' app 'echo $ENTERED; rm -rf /home/app/entry /etc/hosts; id -u'", "0"),
+        ("compose run --rm -u 0 --entrypoint 'sh -c' app 'echo $ENTERED; rm -rf /home/app/entry /etc/hosts; id -u'", "0"),
         ("compose exec app sh -c 'ls . /etc/hosts; cat data/*'", "/etc/hosts .: data entry kept 2 started"),
         (
-            "mkdir -m 777 io; echo a >io/in; echo b >io/gone; compose run -v ./io:/io -v ./app.conf:/one:ro app sh -c "
+            "mkdir -m 777 io; echo a >io/in; echo b >io/gone; compose run --rm -v ./io:/io -v ./app.conf:/one:ro app sh -c "
             "'cat /io/in /one >/io/out; rm /io/gone; ! touch /one'; echo $?; ls io; cat io/out",
             "0 gone in out a setting",
         ),
         ("compose run -d --name late app sh -c 'echo 3 >data/row'; sleep 3; compose exec app cat data/row", "late 3"),
-        (f"script -qec '{FORMATION} compose run app tty' /dev/null | grep -c pts", "1"),
         (
-            f"timeout -s INT 6 {FORMATION} compose run app sleep 99; formation exec shop-app {LIST_RUNS}",
+            "compose run -d --name bad app sh -c 'sleep 2; exit 4'"
+            "; until compose ps -a --status exited --format '{{.Name}} {{.ExitCode}}' | grep bad; do sleep 1; done",
+            "bad bad 4",
+        ),
+        (
+            "compose run -d --name reader app cat; compose restart app >&2"
+            "; compose ps -a --status running --format '{{.Name}}' app",
+            "reader shop-app reader",
+        ),
+        (
+            "compose stop app >&2; compose exec app sh -c 'pidof cat | wc -w'; formation vm delete reader --yes >&2"
+            "; compose start app >&2",
+            "1",
+        ),
+        (
+            "compose run --rm --remove-orphans -u 0 --cap-drop CHOWN app chown 1 /etc; echo $?; compose ps -aq app | wc -l",
+            "1 1",
+        ),
+        (f"script -qec '{FORMATION} compose run --rm app tty' /dev/null | grep -c pts", "1"),
+        (
+            f"timeout -s INT 6 {FORMATION} compose run --rm -P app sleep 99; formation exec shop-app {LIST_RUNS}",
             "",
         ),
         (
@@ -131,6 +150,9 @@ def test_cp_follows_dockers_rules_also_when_the_service_is_stopped(play):
         ),
         ("compose cp app:/home/app/sub/. - | tar -t; mkdir out; compose cp app:/home/app/sub/. out; ls out", "./ ./a a"),
         ("compose cp app:/missing . ; echo $?; compose stop app", "1"),
-        ("compose cp app:/home/app back; stat -c %a back/sub; cat back/kept back/data/starts", "700 own started"),
+        (
+            "compose cp app:/home/app back; stat -c %a back/sub; cat back/kept back/data/starts",
+            "700 own started started started",
+        ),
         (STATES, "shop-app stopped shop-db running"),
     )

@@ -85,6 +85,19 @@ def test_an_attached_up_shows_the_logs_and_stops_its_services(formation, registr
     formation(*compose, "down")
 
 
+def test_an_attached_up_ends_with_the_named_service(formation, registry, tmp_path):
+    compose = write(tmp_path, registry, "named", web=STUBBORN, once="echo done")
+    model = json.loads((tmp_path / "compose.yaml").read_text())
+    model["services"]["once"]["depends_on"] = ["web"]
+    model["services"]["web"]["pre_stop"] = [{"command": ["sh", "-c", "sleep 1; exit 9"]}]
+    (tmp_path / "compose.yaml").write_text(json.dumps(model))
+    lines = formation(*compose, "up", "--attach-dependencies", "--no-log-prefix", "once").stdout.split()
+    assert sorted(lines) == ["done", "one"]
+    assert formation(*compose, "ps", "--services").stdout == "web\n"
+    assert "pre_stop hook 1 ended with status 9" in formation(*compose, "down", "-t", "0", status=1).stderr
+    formation(*compose, "down")
+
+
 def test_up_exits_with_the_status_of_a_service(formation, registry, tmp_path):
     compose = write(tmp_path, registry, "suite", web=STUBBORN, tests="echo testing; exit 3")
     shown = formation(*compose, "up", "-t", "0", "--exit-code-from", "tests", status=3).stdout

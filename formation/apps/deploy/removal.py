@@ -9,13 +9,14 @@ from formation.apps.clones.record import clone_status
 from formation.apps.deploy.data.history import path_volumes
 from formation.apps.deploy.data.move_record import forget_move
 from formation.apps.deploy.network.networks import forget_names
+from formation.apps.deploy.one_offs import delete_one_offs, spent_ids
 from formation.apps.engine.progress import OnProgress, Reporter
 from formation.apps.engine.records import get_workflow, list_apps
 from formation.apps.engine.removal import KIND, RemovalRequest, run_removal, take_down
 from formation.apps.engine.scopes import change_scope
 from formation.apps.engine.session import AppSession
 from formation.apps.engine.workflows import attach, await_update, carry_out, restriction_of, running_change
-from formation.apps.planning.observed import Observed
+from formation.apps.planning.observed import Observed, service_of
 from formation.apps.planning.origins import describe_loss
 from formation.apps.planning.planner import plan_removal
 from formation.apps.planning.targets import deletable_volumes
@@ -114,6 +115,8 @@ def start_removal(session: AppSession, report: Reporter, request: RemovalRequest
         attach(session, report, running[0])
         return
     is_whole = request.services is None
+    leaving = (vm for vm in observed.one_offs() if request.services is None or service_of(vm.spec) in request.services)
+    delete_one_offs(session, spent_ids(leaving))
     if not is_whole and _has_active_change(session):
         # A new workflow would end that change halfway.
         take_down(session, report, request)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext, suppress
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, replace
 
 import msgspec
 from msgspec import UNSET
@@ -157,6 +157,8 @@ class Deployer:
             error = next((each for each in failures if not isinstance(each, LateError)), failures[0])
             if self.is_first and isinstance(error, LateError):
                 self._leave_to_nodes(waiting)
+            elif self.is_first and isinstance(error, ServiceError):
+                self._create_stopped(waiting)
             raise error
 
     def _check_not_failing(self, service: str) -> None:
@@ -179,6 +181,15 @@ class Deployer:
                 continue
             for _ in self._each(step for step in service.steps if not isinstance(step, steps.AwaitVm | steps.AwaitReplicas)):
                 self._poll_later()
+
+    def _create_stopped(self, services: Sequence[ServicePlan]) -> None:
+        """As in Docker, the services behind a failed one exist, but have not started. One that awaits its data is left out."""
+        for service in services:
+            if service.action is steps.Action.CREATE and not any(isinstance(step, steps.SendData) for step in service.steps):
+                with suppress(ConflictError, NotFoundError):
+                    for step in (each for each in service.steps if isinstance(each, steps.CreateVm)):
+                        self._poll(is_checked=True)
+                        self._create(replace(step, is_stopped=True))
 
     def _service(self, service: ServicePlan) -> Wait:
         try:

@@ -64,11 +64,13 @@ class AppSession(Account):
         self._update_origins(app, projects if files else None)
         if files and files.project_names:
             self._origins |= files.project_names.volumes
+        vms = self.vms()
         return Observed(
             name=self.name,
             app=None if app is None else open_app(app, self.signer.key, files),
             sealed_app=app,
-            vms=self.vms(),
+            vms={name: vm for name, vm in vms.items() if not vm.is_spent},
+            spent_one_offs=tuple(vm for vm in vms.values() if vm.is_spent),
             volumes=self._observed_volumes(),
             networks={row["name"]: _aliases_of(row) for row in self.networks()},
             network_table=table,

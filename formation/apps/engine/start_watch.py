@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from formation.apps.planning.observed import ObservedVm
-from formation.core.model.workload.reasons import Reason, parse_reason
+from formation.core.model.workload.reasons import Reason, parse_reason, reports_failed_hook
 from formation.core.spec import VmPhase, VmSpec
 
 # A guest withdraws its report of a crash loop once the service has run this long.
@@ -25,8 +25,8 @@ class StartWatch:
         self._spec = spec
         self._now_s = self._down_at_s = self._well_at_s = self._silent_at_s = now_s
         self._is_first_poll = True
-        self._is_old_loop = False
         self._is_in_long_attempt = False
+        self._is_old_loop = self._has_failed_hook = False
         self.is_up = False
         self.is_failing = False
         self.is_looping = False
@@ -44,6 +44,7 @@ class StartWatch:
         self.is_failing = vm.is_current and vm.is_failing and not has_recovered
         self.is_looping = self.is_failing and reason is Reason.CRASH_LOOP
         self._is_in_long_attempt = vm.load.cpu_percent >= ATTEMPT_CPU_PERCENT
+        self._has_failed_hook = self.is_failing and reports_failed_hook(vm.reason)
         self.is_up = vm.is_current and vm.phase is VmPhase.RUNNING and not self.is_failing and spec.job is None
         # A guest that boots again has not recovered yet. One that has never been healthy may only be slow, as in a trial.
         is_slow = vm.phase is not VmPhase.RUNNING and reason in (Reason.STARTING, Reason.UNHEALTHY)
@@ -63,10 +64,14 @@ class StartWatch:
     def has_given_up(self, *, excused_at_s: float, is_patient: bool) -> bool:
         """Whether it keeps failing, although it has had another attempt since it last had an excuse.
 
+        As in Docker, a `post_start` hook has only one attempt.
+
         Args:
           excused_at_s: when something that it may need was last on its way.
           is_patient: no working version is kept waiting, so only a service that ends at once is given up.
         """
+        if self._has_failed_hook:
+            return True
         if not self.is_failing or (is_patient and (self._is_in_long_attempt or not self.is_looping)):
             return False
         excused_at_s = max(excused_at_s, self._well_at_s)

@@ -12,6 +12,7 @@ from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease
 from formation.core.failover import failover_source
 from formation.core.model.ingress import Publication
 from formation.core.model.workload.docker_names import ProjectNames
+from formation.core.model.workload.member import names_one_off
 from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.own_names import Origins
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec
@@ -101,6 +102,16 @@ class ObservedVm:
         return self.spec.scaling is not None and self.record.placement is None and not self.spec.runs_in
 
     @property
+    def is_one_off(self) -> bool:
+        """Whether it is the container of a `compose run`."""
+        return names_one_off(name=self.spec.name, stands_in_for=self.spec.stands_in_for)
+
+    @property
+    def is_spent(self) -> bool:
+        """Whether it is a one-off that has ended."""
+        return self.is_one_off and self.has_ended
+
+    @property
     def is_idle(self) -> bool:
         """Whether it may be off although it is to run: it is on standby, or a job with a schedule."""
         return self.is_standby or (self.spec.job is not None and bool(self.spec.job.schedule))
@@ -176,7 +187,9 @@ class Observed:
     sealed_app: AppRecord | None = None
     """The record as the replicated state has it, before its paths were opened."""
     vms: Mapping[str, ObservedVm] = field(default_factory=dict)
-    """All of the account's VMs, by name."""
+    """All of the account's VMs by name, except `spent_one_offs`."""
+    spent_one_offs: tuple[ObservedVm, ...] = ()
+    """The account's one-offs that have ended. They never run again and have no data, so no plan depends on them."""
     volumes: Mapping[str, ObservedVolume] = field(default_factory=dict)
     networks: Mapping[str, Mapping[str, tuple[str, ...]]] = field(default_factory=dict)
     """For each network, the aliases by VM id or service name."""
@@ -242,7 +255,7 @@ class Observed:
         return vm.node_id if vm and vm.node_id else volume.node_id
 
     def members(self, service: str | None = None) -> list[ObservedVm]:
-        """Return the VMs of the app or of one of its services, including stand-ins, by replica number and name."""
+        """Return the VMs of the app or of one of its services, including stand-ins and one-offs, by replica number and name."""
         found = [vm for vm in self.vms.values() if self._is_member(vm.spec, service)]
         return sorted(found, key=lambda vm: (vm.spec.replica, vm.spec.name))
 
@@ -250,8 +263,13 @@ class Observed:
         return spec.app is not None and spec.app.app == self.name and service in (None, spec.app.service)
 
     def regular_members(self, service: str | None = None) -> list[ObservedVm]:
-        """Return the `members` that are not stand-ins."""
+        """Return the `members` that are neither stand-ins nor one-offs."""
         return [vm for vm in self.members(service) if not vm.spec.stands_in_for]
+
+    def one_offs(self, service: str | None = None) -> list[ObservedVm]:
+        """Return the one-offs of the app or of one of its services, including those that have ended, the oldest first."""
+        found = [vm for vm in (*self.vms.values(), *self.spent_one_offs) if vm.is_one_off and self._is_member(vm.spec, service)]
+        return sorted(found, key=lambda vm: vm.record.created_ms)
 
     def non_members(self) -> list[ObservedVm]:
         """Return the account's VMs that are not part of the app."""

@@ -52,6 +52,7 @@ from formation.core.failover import policy_of, runs_when_cut_off
 from formation.core.model.ingress import Publication, choose_private, choose_redirect
 from formation.core.model.restriction import permits
 from formation.core.model.workload.guest import SharedMount
+from formation.core.model.workload.member import ONE_OFF_KEPT_COUNT_MAX
 from formation.core.own_names import own_name, own_volume
 from formation.core.spec import FAILOVER_S_DEFAULT, Desired, PortMap, VmPhase, VmSpec, VolumeSpec, WhenCutOff
 from formation.core.spec.architectures import images_of, running_architecture
@@ -84,7 +85,7 @@ class ServicePlanner:
         self._restarts_with += [each.name for each in target.services if each.spec.name in owners and each.name in updated]
         members = observed.members(service.name)
         self._vms = {vm.spec.name: vm for vm in members if not vm.spec.stands_in_for}
-        self._stand_ins = [vm for vm in members if vm.spec.stands_in_for]
+        self._stand_ins = [vm for vm in members if vm.spec.stands_in_for and not vm.is_one_off]
         self._specs = [self._completed(spec) for spec in replicas_of(service.spec)]
         self._early: list[Step] = []
         """What needs no restart, and the new version may depend on."""
@@ -506,6 +507,8 @@ class ServicePlanner:
             return "it is the file server, so the services that share its volumes wait meanwhile"
         if why := self._why_other_data():
             return why
+        if len(self._observed.one_offs(self._service.name)) > ONE_OFF_KEPT_COUNT_MAX:
+            return "it has too many one-offs"
         if spec.gpus:
             return "it has a GPU"
         if lan_options(spec).links or is_on_host_network(spec):

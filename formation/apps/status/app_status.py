@@ -23,6 +23,7 @@ from formation.client.vms.condition import (
     app_of,
     health_of,
     is_failing,
+    is_one_off,
     running_digest,
     service_of,
     shown_state,
@@ -209,6 +210,7 @@ def _volumes(api: Client, owner: str, record: AppRecord) -> list[ShownVolume]:
 
 def summarise(record: AppRecord, vms: Sequence[ShownVm], *, resume: str = "", clone: CloneStatus | None = None) -> AppSummary:
     """Describe an app from its record and its VMs. `resume` is the result of `resume_command`."""
+    vms = [vm for vm in vms if not is_one_off(vm)]
     history = app_history(record, resume=resume)
     current = _current_release(record)
     services = [_service(name, vms) for name in _service_names(current, vms)]

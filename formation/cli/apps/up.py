@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from formation.cli.actions.lookup import own_id
 from formation.cli.apps.applying import (
     IgnoreBackupFailure,
     Timeout,
@@ -23,6 +24,7 @@ from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.command import Yes, command, root
 from formation.cli.framework.context import Cli
 from formation.cli.framework.termination import interrupted_by_termination
+from formation.client.vms.condition import service_of
 
 if TYPE_CHECKING:
     from formation.apps.deploy.proposal import AppPlan
@@ -176,6 +178,24 @@ def _report_empty(cli: Cli, app: AppDefinition) -> int:
     return 0
 
 
+def without_dependencies(cli: Cli, app: AppDefinition, names: Collection[str]) -> AppDefinition:
+    """Leave services as they are, for `--no-deps`. A node would wait for those that are off, so nothing depends on them."""
+    from formation.apps.status.app_status import app_vms
+    from formation.compose.mapping.file_server import NAME as FILE_SERVER
+
+    vms = app_vms(cli.client, own_id(cli), app.name)
+    present = {service_of(vm) for vm in vms if vm["spec"]["desired"] != "stopped" and not vm["spec"].get("stands_in_for")}
+    # The file server is no service of the files, and its clients cannot boot without it.
+    absent = {each.fields["name"] for each in app.services if each.name in {*names} - present and each.name != FILE_SERVER}
+    services = []
+    for service in app.services:
+        if dependencies := service.fields.get("depends_on"):
+            kept = tuple(each for each in dependencies if each.name not in absent)
+            service = replace(service, fields={**service.fields, "depends_on": kept})
+        services.append(service)
+    return replace(app, services=tuple(services)).without(names)
+
+
 @dataclass(frozen=True, slots=True)
 class _Request:
     """The arguments that decide what is deployed."""
@@ -191,7 +211,7 @@ class _Request:
 
     def plan(self, cli: Cli, app: AppDefinition) -> AppPlan:
         if self.no_deps and self.services:
-            app = app.without([service.name for service in app.services if service.name not in self.services])
+            app = without_dependencies(cli, app, {service.name for service in app.services} - {*self.services})
         return apps_of(cli).plan(
             app,
             build=self.build,

@@ -5,21 +5,24 @@ from __future__ import annotations
 import os
 import shlex
 import sys
-from collections.abc import Sequence
-from contextlib import suppress
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
+from formation.api.vms import GET_VM, ShownVm
 from formation.cli.apps.applying import apply_plan
 from formation.cli.apps.up import Build
 from formation.cli.compose.group import verb
 from formation.cli.compose.lifecycle import WaitTimeout
+from formation.cli.compose.orphans import removes_orphans, settle_orphans
 from formation.cli.compose.project import Index, Project, Service
 from formation.cli.compose.states import has_ended, state_of
 from formation.cli.framework.command import Yes
+from formation.client.vms.condition import is_one_off
 from formation.core.errors import ConflictError, FormationError, UsageError
 
 if TYPE_CHECKING:
@@ -30,8 +33,8 @@ Variables = Annotated[list[str] | None, typer.Option("--env", "-e", metavar="NAM
 User = Annotated[str, typer.Option("--user", "-u", metavar="USER", help="Default: the service's user.")]
 Workdir = Annotated[str, typer.Option("--workdir", "-w", metavar="DIR", help="Default: the service's directory.")]
 NoTty = Annotated[bool, typer.Option("--no-tty", "--no-TTY", "-T", help="Allocate no terminal, even if this is one.")]
-# Both are the default where they are possible, and root in a guest has every capability.
-Implied = Annotated[bool, typer.Option("--interactive", "-i", "--tty", "-t", "--privileged", hidden=True)]
+Interactive = Annotated[bool, typer.Option("--interactive/--no-interactive", "-i", hidden=True)]
+Tty = Annotated[bool, typer.Option("--tty/--without-tty", "-t", hidden=True)]
 
 
 @verb(
@@ -49,7 +52,9 @@ def run_beside_service(
     no_tty: NoTty = False,
     user: User = "",
     workdir: Workdir = "",
-    implied: Implied = False,
+    interactive: Interactive = True,
+    tty: Tty = True,
+    privileged: Annotated[bool, typer.Option("--privileged", hidden=True)] = False,
 ) -> int:
     """Run a command in a running service.
 
@@ -60,17 +65,30 @@ def run_beside_service(
     from formation.client.vms.commands import as_service
 
     vm = project.vm(service, index)
+    if state_of(vm) in ("created", "exited") and not index:
+        vm = next((each for each in project.one_offs([service]) if state_of(each) == "running"), vm)
     if state_of(vm) in ("created", "exited"):
         hint = f"start it with formation compose up -d {service}, or use formation compose run --rm {service} COMMAND"
         raise ConflictError(f"service {service} is not running", hint=hint)
-    program = _program(arguments, _variables(project, env or ()), user=user, folder=workdir, has_tty=not (no_tty or detach))
+    if privileged:
+        _warn_of_capabilities(project, vm, "--privileged")
+    has_tty = tty and not (no_tty or detach)
+    program = _program(arguments, _variables(project, env or ()), user=user, folder=workdir, has_tty=has_tty)
     if not program.arguments:
         raise UsageError("no command given", hint=f"formation compose exec {service} sh")
     program = as_service(running_guest(project.cli, vm["vm_id"]), program, is_detached=detach)
-    return run_program(project.cli, vm["vm_id"], program, with_input=not detach)
+    return run_program(project.cli, vm["vm_id"], program, with_input=interactive and not detach)
 
 
-@verb("attach", examples=("formation compose attach minecraft",))
+@verb(
+    "attach",
+    examples=("formation compose attach minecraft",),
+    unsupported={
+        "--no-stdin": "formation compose logs -f SERVICE",
+        "--detach-keys": "omit it, and detach with Ctrl-]",
+        "--sig-proxy": "omit it: no signal is passed on, and formation compose kill -s sends one",
+    },
+)
 def attach_service(project: Project, service: Service, index: Index = 0) -> int:
     """Type into a running service.
 
@@ -95,10 +113,9 @@ def attach_service(project: Project, service: Service, index: Index = 0) -> int:
     ),
     passes_on=True,
     unsupported={
-        "-p --publish": "add the port to the service's `ports`, which a one-off always has",
+        "-p --publish": "add the port to the service's `ports`, and use --service-ports",
         "--use-aliases": "a one-off gets no name in DNS; give the service this `command`, and run formation compose up",
         "-l --label --labels": "omit it; a one-off has no labels",
-        "--cap-drop": "run the command as another user: -u USER",
     },
 )
 def run_one_off(
@@ -125,21 +142,23 @@ def run_one_off(
         Literal["policy", "missing", "always", "never"],
         typer.Option("--pull", metavar="always|missing|never", help="When to pull images."),
     ] = "policy",
-    name: Annotated[str, typer.Option("--name", metavar="NAME", help="What --detach prints. Default: the VM's name.")] = "",
-    remove: Annotated[bool, typer.Option("--rm", help="No effect: a one-off's root is always discarded.")] = False,
+    name: Annotated[str, typer.Option("--name", metavar="NAME", help="The name of the one-off's container.")] = "",
+    remove: Annotated[bool, typer.Option("--rm", help="Remove the container afterwards, unless it is detached.")] = False,
     service_ports: Annotated[
-        bool, typer.Option("--service-ports", "-P", help="No effect: a one-off always has the service's ports.")
+        bool, typer.Option("--service-ports", "-P", help="Run in the service's own container, which has its ports.")
     ] = False,
+    cap_add: Annotated[list[str] | None, typer.Option("--cap-add", metavar="NAME", help="Add a capability.")] = None,
+    cap_drop: Annotated[list[str] | None, typer.Option("--cap-drop", metavar="NAME", help="Drop a capability.")] = None,
+    remove_orphans: Annotated[bool, typer.Option("--remove-orphans", help="First remove the ended one-offs.")] = False,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Show no progress.")] = False,
     yes: Yes = False,
-    implied: Implied = False,
-    capabilities: Annotated[list[str] | None, typer.Option("--cap-add", hidden=True)] = None,
-    ignored: Annotated[bool, typer.Option("--quiet-pull", "--quiet-build", "--remove-orphans", hidden=True)] = False,
+    interactive: Interactive = True,
+    tty: Tty = True,
 ) -> int:
     """Run a one-off command for a service.
 
-    Starts the service's dependencies, but not the service. The command runs in the service's VM, with its volumes and a fresh
-    copy of its image. The exit status is the command's.
+    Starts the service's dependencies, but not the service. The command runs in a container of its own, with the service's
+    volumes and a fresh copy of its image. The exit status is the command's.
     """
     from formation.cli.guest.copy import opened_guest
     from formation.cli.guest.exec import run_program
@@ -150,20 +169,84 @@ def run_one_off(
     if mounts and detach:
         raise UsageError("-v cannot be combined with --detach, because its files are copied", hint="omit --detach")
     variables = (*_file_variables(env_files or ()), *_variables(project, env or ()))
-    program = _program(arguments or (), variables, user=user, folder=workdir, has_tty=not (no_tty or detach))
+    program = _program(arguments or (), variables, user=user, folder=workdir, has_tty=tty and not (no_tty or detach))
     program = replace(program, arguments=(*_split_entrypoint(entrypoint or ""), *program.arguments))
+    container = _Container(
+        name=name,
+        added=_capabilities(cap_add or ()),
+        dropped=_capabilities(cap_drop or ()),
+        has_ports=service_ports,
+        will_stay=detach or not remove,
+    )
+    model = project.model([service])
+    settle_orphans(project, model, (), removes=removes_orphans(model, flag=remove_orphans))
     options = {"build": build, "pull": None if pull == "policy" else pull}
     if status := _prepare(project, service, options, no_deps=no_deps, yes=yes, timeout_s=wait_timeout or None):
         return status
-    vm = project.vm(service)
     with (
+        _container_for(project, service, container) as vm,
         opened_guest(project.messages, vm) as guest,
-        one_off(guest, program, replaces_entrypoint=entrypoint is not None, is_detached=detach, mounts=mounts) as launcher,
+        one_off(
+            guest,
+            program,
+            replaces_entrypoint=entrypoint is not None,
+            is_detached=detach,
+            has_open_input=interactive,
+            owns_guest=is_one_off(vm),
+            mounts=mounts,
+        ) as launcher,
     ):
-        status = run_program(project.cli, vm["vm_id"], launcher, with_input=not detach)
+        status = run_program(project.cli, vm["vm_id"], launcher, with_input=interactive and not detach)
     if detach and not status:
-        project.cli.out.line(name or vm["spec"]["name"])
+        project.cli.out.line(vm["spec"]["name"] if is_one_off(vm) else name or vm["spec"]["name"])
     return status
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Container:
+    """What the flags of `run` ask of its container."""
+
+    name: str
+    added: Sequence[str]
+    dropped: Sequence[str]
+    has_ports: bool
+    will_stay: bool
+
+
+@contextmanager
+def _container_for(project: Project, service: str, wanted: _Container) -> Iterator[ShownVm]:
+    """Yield a new one-off, or the service's own VM if the command needs something that only that has."""
+    from formation.apps.deploy.one_offs import can_have_one_offs, create_one_off, delete_one_offs, one_off_spec
+
+    session, vm = project.session, project.vm(service)
+    observed = session.observe()
+    spec = observed.vms[vm["spec"]["name"]].spec
+    if wanted.has_ports or not can_have_one_offs(spec):
+        if wanted.dropped:
+            message = f"--cap-drop is not supported here, because the command runs beside the service {service}"
+            raise UsageError(message, hint="run the command as another user: -u USER")
+        if wanted.added:
+            _warn_of_capabilities(project, vm, "--cap-add")
+        yield vm
+        return
+    spec = one_off_spec(spec, wanted.name, added=wanted.added, dropped=wanted.dropped)
+    vm_id = create_one_off(session, observed, spec, will_stay=wanted.will_stay)
+    try:
+        yield project.cli.client.fetch(GET_VM, vm_id)
+    finally:
+        if not wanted.will_stay:
+            delete_one_offs(session, [vm_id])
+
+
+def _capabilities(names: Sequence[str]) -> list[str]:
+    return [name.upper().removeprefix("CAP_") for name in names]
+
+
+def _warn_of_capabilities(project: Project, vm: ShownVm, flag: str) -> None:
+    """In a VM of its own, root has every capability anyway."""
+    options = (vm["spec"].get("guest") or {}).get("container") or {}
+    if vm["spec"].get("runs_in") and not options.get("is_privileged"):
+        project.cli.out.warn(f"{flag} has no effect: the command has the service's capabilities; add to its cap_add")
 
 
 def _prepare(

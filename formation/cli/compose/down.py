@@ -1,4 +1,4 @@
-"""`formation compose down|rm`: delete the VMs of an app, or of some of its services."""
+"""`formation compose down|rm|wait`: delete the VMs of an app, or of some of its services, or wait for their end."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from formation.cli.apps.applying import live_progress
 from formation.cli.apps.down import is_removal_confirmed, print_removal
 from formation.cli.apps.project import named_volumes
 from formation.cli.compose.group import verb
-from formation.cli.compose.lifecycle import StopTimeout, stop_timeout_of
+from formation.cli.compose.hooks import check_stop_hooks, hooked_services
+from formation.cli.compose.lifecycle import StopTimeout, stop_in_order, stop_timeout_of
 from formation.cli.compose.project import Project, Services
-from formation.cli.compose.states import has_ended, is_auxiliary
+from formation.cli.compose.states import UNKNOWN_STATUS, exit_status_of, has_ended, is_auxiliary
 from formation.cli.framework.command import Yes
 from formation.cli.framework.confirm import is_confirmed
 from formation.client.vms.condition import service_of
-from formation.core.errors import UsageError
+from formation.core.errors import NotFoundError, UsageError
 from formation.core.own_names import own_name, own_volume
 
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ def take_down(
         return _preview(project, removal)
     if not (yes or is_removal_confirmed(cli, removal, project.origin, asks_about_volumes=False)):
         return 1
+    _stop_before_removal(project, names, stop_timeout_of(timeout))
     with live_progress(cli, project.name) as on_progress:
         report = Reporter(on_progress)
         with stopping_within(session, names, stop_timeout_of(timeout), report):
@@ -106,9 +108,45 @@ def remove_stopped(
         return 1
     if not (yes or is_removal_confirmed(cli, removal, project.origin, asks_about_volumes=False)):
         return 1
+    _stop_before_removal(project, names, None)
     with live_progress(cli, project.name) as on_progress:
         remove_services(project.session, removal, Reporter(on_progress))
     return 0
+
+
+@verb("wait", examples=("formation compose wait tests", "formation compose wait --down-project tests"))
+def await_services(
+    project: Project,
+    services: Annotated[list[str], typer.Argument(metavar="SERVICE...", help="The services to wait for.")],
+    down_project: Annotated[bool, typer.Option("--down-project", help="Then take the whole app down.")] = False,
+) -> int:
+    """Wait until services have ended.
+
+    The exit status is that of the first one that has failed.
+    """
+    from formation.client.polling import poll
+
+    statuses: dict[str, int] = {}
+    # As in Docker, only the services' end limits this wait.
+    for vms in poll(lambda: [vm for vm in project.vms(services) if vm["phase"] != "standby"]):
+        if not vms:
+            raise NotFoundError(f"service {services[0]} has not been created", hint=f"formation compose up -d {services[0]}")
+        for vm in vms:
+            name, status = vm["spec"]["name"], exit_status_of(vm)
+            if name not in statuses and (status is not None or has_ended(vm)):
+                statuses[name] = UNKNOWN_STATUS if status is None else status
+                project.cli.out.line(f"{own_name(name)} exited with code {statuses[name]}")
+        if all(vm["spec"]["name"] in statuses for vm in vms):
+            break
+    down_status = take_down(project) if down_project else 0
+    return next(filter(None, statuses.values()), down_status)
+
+
+def _stop_before_removal(project: Project, services: set[str], timeout_s: int | None) -> None:
+    """A failed `pre_stop` hook may have left data unsaved, so it ends the command while the data and the log still exist."""
+    if hooked := hooked_services(project, services):
+        stop_in_order(project, sorted(services), timeout_s)
+        check_stop_hooks(project, hooked, outcome="nothing was removed; to remove it anyway, run the command again")
 
 
 def _preview(project: Project, removal: Removal) -> int:

@@ -26,7 +26,14 @@ from formation.core.errors import EXIT_INTERRUPTED, FormationError, UsageError
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would be done.")]
 _Ansi = Literal["auto", "always", "never"]
 _Progress = Literal["auto", "tty", "plain", "json", "quiet"]
-_BEFORE_THE_VERB = ("-f", "--file", "-p", "--project-name", "--profile", "--env-file", "--project-directory", "--ansi")
+_BEFORE_THE_VERB = ("-f", "--file", "-p", "--project-name", "--profile", "--env-file", "--project-directory")
+# Every verb takes the flags that only change the display. Formation has no menu, and prints one line for a pull or a build.
+_DISPLAY_OPTIONS: dict[str, tuple[Any, Any]] = {
+    "display_progress": (Annotated[_Progress | None, typer.Option("--progress", hidden=True)], None),
+    "display_ansi": (Annotated[_Ansi | None, typer.Option("--ansi", hidden=True)], None),
+    "display_no_color": (Annotated[bool, typer.Option("--no-ansi", "--no-color", hidden=True)], False),
+    "display_other": (Annotated[bool, typer.Option("--menu", "--quiet-pull", "--quiet-build", hidden=True)], False),
+}
 _STDIN = Path("-")
 
 group = root_group("compose")
@@ -43,6 +50,7 @@ def _read_options(
     progress: Annotated[_Progress | None, typer.Option("--progress", help="Progress format on stderr.")] = None,
     ansi: Annotated[_Ansi | None, typer.Option("--ansi", help="Colour the output.")] = None,
     dry_run: DryRun = False,
+    all_resources: Annotated[bool, typer.Option("--all-resources", help="In config, include unused resources.")] = False,
     no_ansi: Annotated[bool, typer.Option("--no-ansi", hidden=True)] = False,
     verbose: Annotated[bool, typer.Option("--verbose", hidden=True)] = False,
     compatibility: Annotated[bool, typer.Option("--compatibility", hidden=True)] = False,
@@ -62,16 +70,15 @@ def _read_options(
     if files and _STDIN in files:
         project_directory = project_directory or next((path.parent for path in files if path != _STDIN), Path())
         files = [_saved_input(context) if path == _STDIN else path for path in files]
-    form = progress or _variable("COMPOSE_PROGRESS", _Progress)
     context.obj = Project(
-        cli=Cli(
-            progress="auto" if form == "quiet" else form,
-            quiet=form == "quiet",
-            color="never" if no_ansi else ansi or _variable("COMPOSE_ANSI", _Ansi),
-            is_verbose=verbose,
+        cli=_with_display(
+            Cli(is_verbose=verbose),
+            progress or _variable("COMPOSE_PROGRESS", _Progress),
+            "never" if no_ansi else ansi or _variable("COMPOSE_ANSI", _Ansi),
         ),
         source=replace(options, files=files, directory=project_directory),
         is_dry_run=dry_run,
+        has_all_resources=all_resources,
         options=options,
     )
 
@@ -107,6 +114,10 @@ def verb(
                 color=given.cli.color if cli.color == "auto" else cli.color,
                 is_verbose=cli.is_verbose or given.cli.is_verbose,
             )
+            display = {key: values.pop(key) for key in _DISPLAY_OPTIONS}
+            cli = _with_display(
+                cli, display["display_progress"], "never" if display["display_no_color"] else display["display_ansi"]
+            )
             try:
                 with given.options.in_hints():
                     return function(replace(given, cli=cli, is_dry_run=given.is_dry_run or dry_run), **values)
@@ -120,6 +131,10 @@ def verb(
             *inspect.signature(function, eval_str=True).parameters.values(),
             inspect.Parameter("parent", keyword, annotation=typer.Context),
             *([inspect.Parameter("dry_run", keyword, default=False, annotation=DryRun)] if has_dry_run else ()),
+            *(
+                inspect.Parameter(key, keyword, default=default, annotation=kind)
+                for key, (kind, default) in _DISPLAY_OPTIONS.items()
+            ),
         ]
         call.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
         command(
@@ -128,6 +143,12 @@ def verb(
         return function
 
     return register
+
+
+def _with_display(cli: Cli, progress: _Progress | None, ansi: _Ansi | None) -> Cli:
+    if progress is not None:
+        cli = replace(cli, progress="auto" if progress == "quiet" else progress, quiet=progress == "quiet")
+    return replace(cli, color=ansi or cli.color)
 
 
 def _saved_input(context: typer.Context) -> Path:

@@ -73,14 +73,13 @@ def build_images(
         list[str] | None, typer.Option("--build-arg", metavar="NAME[=VALUE]", help="Set a build argument. Repeatable.")
     ] = None,
     with_dependencies: Annotated[bool, typer.Option("--with-dependencies", help="Also build their dependencies.")] = False,
-    progress: Annotated[str, typer.Option("--progress", hidden=True)] = "",
     ignored: Ignored = False,
 ) -> None:
     """Build the services' images.
 
     Nothing that runs changes until the next up.
     """
-    cli, app = replace(project.cli, quiet=quiet or progress == "quiet" or project.cli.quiet), project.definition(services)
+    cli, app = replace(project.cli, quiet=quiet or project.cli.quiet), project.definition(services)
     names = () if with_dependencies else services or ()
     if project.is_dry_run:
         buildable = [each.name for each in app.services if each.build and (not names or each.name in names)]

@@ -1,4 +1,4 @@
-"""`formation compose ps|ls|port|images|top|version`: what a project runs."""
+"""`formation compose ps|ls|port|images|volumes|top|version`: what a project runs."""
 
 from __future__ import annotations
 
@@ -40,25 +40,26 @@ _RESTING = ("created", "exited")
     "ps",
     examples=("formation compose ps", "formation compose ps -a --format json", "formation compose ps -q db"),
     has_dry_run=True,
-    unsupported={"--orphans": "services that have left the file are always listed"},
 )
 def list_services(
     project: Project,
     services: Services = None,
-    all_: Annotated[bool, typer.Option("--all", "-a", help="Also list stopped services.")] = False,
+    all_: Annotated[bool, typer.Option("--all", "-a", help="Also list stopped services and one-offs.")] = False,
     quiet: Quiet = False,
     only_services: Annotated[bool, typer.Option("--services", help="Print only the services' names.")] = False,
     status: Annotated[list[str] | None, typer.Option("--status", metavar="STATE", help="Such as running or exited.")] = None,
     filter_: Annotated[str, typer.Option("--filter", metavar="status=STATE", help="Same as --status.")] = "",
     format_: Format = "table",
     no_trunc: Annotated[bool, typer.Option("--no-trunc", help="Do not shorten commands.")] = False,
+    orphans: Annotated[bool, typer.Option("--orphans/--no-orphans", help="List the services that have left the file.")] = True,
 ) -> None:
     """List the services' VMs."""
     states = [*(status or ()), *([filter_.removeprefix("status=")] if filter_ else ())]
     if unknown := [each for each in states if each not in STATES]:
         raise UsageError(f"cannot filter by {unknown[0][:60]!r}", hint=f"give --status with one of {', '.join(STATES)}")
-    rows = []
-    for vm in project.vms(services):
+    vms, rows = project.vms(services) + (project.one_offs(services) if all_ else []), []
+    omitted = set() if orphans else project.orphans(vms)
+    for vm in (vm for vm in vms if service_of(vm) not in omitted):
         row = summary_of(vm, now_ms=time.time_ns() // 1_000_000)
         is_healthy = row["State"] in (*_RESTING, "running") and row["Health"] != "unhealthy" and vm["phase"] != "failed"
         is_hidden = is_auxiliary(vm) and not services and is_healthy
@@ -134,6 +135,26 @@ def list_images(project: Project, services: Services = None, quiet: Quiet = Fals
         print_rows(project.cli, rows, _IMAGE_TITLES, format_)
     for digest in dict.fromkeys(str(row["ID"]) for row in rows if quiet):
         project.cli.out.line(digest.removeprefix("sha256:"))
+
+
+@verb("volumes", examples=("formation compose volumes", "formation compose volumes -q db"), has_dry_run=True)
+def list_volumes(
+    project: Project,
+    services: Services = None,
+    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only names.")] = False,
+    format_: Format = "table",
+) -> None:
+    """List the app's volumes."""
+    from formation.core.app import volume_paths
+
+    observed = project.session.observe()
+    names = set() if services else set(observed.own_volumes)
+    for vm in project.vms(services):
+        if not is_auxiliary(vm) and (member := observed.vms.get(vm["spec"]["name"])):
+            names.update(volume_paths(member.spec))
+    rows = [{"Driver": "local", "Name": name} for name in sorted(names)]
+    titles = {"Driver": "DRIVER", "Name": "VOLUME NAME"}
+    print_rows(project.cli, rows, titles, "{{.Name}}" if quiet else format_, is_json_array=False)
 
 
 @verb("top", examples=("formation compose top web",), has_dry_run=True)

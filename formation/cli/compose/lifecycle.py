@@ -11,12 +11,13 @@ from formation.cli.apps.applying import live_progress
 from formation.cli.apps.up import Prefer
 from formation.cli.compose.edits import deliver_edits
 from formation.cli.compose.group import verb
+from formation.cli.compose.hooks import check_stop_hooks, hooked_services
 from formation.cli.compose.project import Project, Services
 from formation.cli.compose.states import has_ended, is_auxiliary
 from formation.cli.framework.command import Yes
 from formation.client.vms.condition import service_of
 from formation.client.vms.containers import is_app_vm
-from formation.core.errors import FormationError, UsageError
+from formation.core.errors import ConflictError, FormationError, UsageError
 from formation.core.linux.signals import SIGNAL_NUMBERS
 
 StopTimeout = Annotated[
@@ -39,12 +40,25 @@ def stop_timeout_of(timeout: int | None) -> int | None:
 def stop_services(project: Project, services: Services = None, timeout: StopTimeout = None) -> None:
     """Stop services.
 
-    Each stops before those that it depends on, and stays stopped after a reboot.
+    Each stops before those that it depends on, and stays stopped after a reboot. One-offs keep running.
     """
     if names := _chosen(project, services, "stop"):
-        with live_progress(project.messages, project.name) as on_progress:
-            seconds = stop_timeout_of(timeout)
-            project.apps.stop(project.name, names if services else (), stop_timeout_s=seconds, on_progress=on_progress)
+        hooked = hooked_services(project, names)
+        is_whole = not services and all(map(has_ended, project.one_offs()))
+        stop_in_order(project, () if is_whole else names, stop_timeout_of(timeout))
+        check_stop_hooks(project, hooked, outcome="it was stopped")
+
+
+def stop_in_order(project: Project, services: Sequence[str], timeout_s: int | None, *, limits_hooks: bool = False) -> None:
+    """Stop some services, or the whole app."""
+    from formation.apps.deploy.services.lifecycle import stopping_within
+    from formation.apps.engine.progress import Reporter
+
+    with (
+        live_progress(project.messages, project.name) as on_progress,
+        stopping_within(project.session, services, timeout_s, Reporter(on_progress), limits_hooks=limits_hooks),
+    ):
+        project.apps.stop(project.name, services, on_progress=on_progress)
 
 
 @verb("start", examples=("formation compose start", "formation compose start --wait web"), has_dry_run=True)
@@ -94,7 +108,7 @@ def restart_services(
     names = _chosen(project, services if no_deps or not services else _with_dependents(project, services), "restart")
     if not names:
         return
-    timeout_s = wait_timeout or None
+    timeout_s, hooked = wait_timeout or None, hooked_services(project, names)
     with (
         live_progress(project.messages, project.name) as on_progress,
         stopping_within(project.session, names, stop_timeout_of(timeout), Reporter(on_progress)),
@@ -105,6 +119,7 @@ def restart_services(
             names += [service_of(vm) for vm in project.vms() if is_app_vm(vm) and vm.get("next_kernel")]
         if names := [name for name in names if name not in restarted]:
             project.apps.restart(project.name, names, must_run=False, timeout_s=timeout_s, on_progress=on_progress)
+    check_stop_hooks(project, hooked, outcome="it was restarted")
 
 
 @verb("kill", examples=("formation compose kill", "formation compose kill -s HUP proxy"), has_dry_run=True)
@@ -112,7 +127,7 @@ def kill_services(
     project: Project,
     services: Services = None,
     signal: Annotated[str, typer.Option("--signal", "-s", metavar="SIGNAL", help="The signal to send.")] = "KILL",
-    remove_orphans: Annotated[bool, typer.Option("--remove-orphans", hidden=True)] = False,
+    remove_orphans: Annotated[bool, typer.Option("--remove-orphans", help="Without SERVICE, also kill one-offs.")] = False,
 ) -> None:
     """Kill services, or send them a signal."""
     from formation.apps.deploy.services.lifecycle import signal_services
@@ -121,9 +136,11 @@ def kill_services(
     known = {key: name for name, number in reversed(SIGNAL_NUMBERS.items()) for key in (str(number), name)}
     if (name := known.get(signal.upper().removeprefix("SIG"))) is None:
         raise UsageError(f"unknown signal {signal[:40]!r}", hint="give a name such as HUP, or a number")
-    if name == "KILL":
-        stop_services(project, services, timeout=0)
-    elif names := _chosen(project, services, "signal"):
+    names = _chosen(project, services, "stop" if name == "KILL" else "signal")
+    if names and name == "KILL":
+        is_whole = not services and (remove_orphans or all(map(has_ended, project.one_offs())))
+        stop_in_order(project, () if is_whole else names, 0, limits_hooks=True)
+    elif names:
         with live_progress(project.messages, project.name) as on_progress:
             signal_services(project.session, names, name, Reporter(on_progress))
 
@@ -133,7 +150,10 @@ def pause_services(project: Project, services: Services = None) -> int:
     """Pause services, keeping their memory."""
     from formation.cli.vms.lifecycle import pause_vm
 
-    vms = [vm for vm in project.vms(services) if vm["phase"] == "running" and (services or not is_auxiliary(vm))]
+    chosen = [vm for vm in project.vms(services) if services or not is_auxiliary(vm)]
+    vms = [vm for vm in chosen if vm["phase"] == "running"]
+    if not vms and (paused := [service_of(vm) for vm in chosen if vm["phase"] == "paused"]):
+        raise ConflictError(f"service {paused[0]} is already paused", hint=f"formation compose unpause {paused[0]}")
     return pause_vm(project.messages, [vm["vm_id"] for vm in vms]) if vms else 0
 
 

@@ -23,7 +23,6 @@ from formation.core.errors import UsageError
 if TYPE_CHECKING:
     from formation.apps.status.logs import LogLine
 
-NoColor = Annotated[bool, typer.Option("--no-color", help="Do not colour the prefixes.")]
 NoPrefix = Annotated[bool, typer.Option("--no-log-prefix", help="Do not begin each line with its service.")]
 _UNIX_TIME = re.compile(r"[0-9]{1,11}(\.[0-9]*)?")
 # What a guest prints at each boot and shutdown. Its other messages explain a problem, and are shown.
@@ -36,9 +35,9 @@ ROUTINE = re.compile(
 class LogPrinter:
     """Prints the lines of some VMs with Docker's prefixes, such as `web-1  | `."""
 
-    def __init__(self, project: Project, vms: Sequence[ShownVm], *, has_color: bool, has_prefix: bool, has_times: bool) -> None:
+    def __init__(self, project: Project, vms: Sequence[ShownVm], *, has_prefix: bool, has_times: bool) -> None:
         self._cli, self._has_prefix, self._has_times = project.cli, has_prefix, has_times
-        self._has_color = has_color and project.cli.out.color_out
+        self._has_color = project.cli.out.color_out
         self._app = project.name
         self._labels = {vm["spec"]["name"]: f"{service_of(vm)}-{replica_of(vm)}" for vm in vms}
 
@@ -71,7 +70,6 @@ def show_logs(
     until: Annotated[str, typer.Option("--until", metavar="TIME", help="Only lines before this time.")] = "",
     timestamps: Annotated[bool, typer.Option("--timestamps", "-t", help="Show each line's time in UTC.")] = False,
     index: Index = 0,
-    no_color: NoColor = False,
     no_log_prefix: NoPrefix = False,
 ) -> int:
     """Show the services' logs."""
@@ -86,7 +84,7 @@ def show_logs(
     vms = [project.vm(services[0], index)] if services and index else project.vms(services)
     if not (vms := [vm for vm in vms if services or not is_auxiliary(vm)]):
         return 0
-    printer = LogPrinter(project, vms, has_color=not no_color, has_prefix=not no_log_prefix, has_times=timestamps)
+    printer = LogPrinter(project, vms, has_prefix=not no_log_prefix, has_times=timestamps)
     names, status = sorted(set(map(service_of, vms))), 0
     is_past = until_ms is not None and until_ms <= time.time() * 1000
     for line in app_logs(

@@ -8,15 +8,13 @@ from formation.cli.compose.group import group
 from formation.core.errors import FormationError
 
 _ALTERNATIVES = {
+    "bridge": "use docker compose bridge, which converts the file",
     "commit": "formation vm snapshot create VM keeps a VM's disks",
     "events": "formation events --follow",
     "export": "formation vm cp copies a VM's files",
     "publish": "keep the Compose file in Git",
     "push": "every node can run an image once it is built; formation image export saves one",
-    "scale": "formation compose up -d --scale SERVICE=COUNT",
     "stats": "formation app show, or formation top",
-    "volumes": "formation app show lists the app's volumes",
-    "wait": "formation compose up --exit-code-from SERVICE",
     "watch": "run formation compose up -d after a change",
 }
 

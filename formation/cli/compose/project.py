@@ -10,9 +10,9 @@ import sys
 from collections.abc import Sequence
 from contextlib import redirect_stdout
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -22,8 +22,9 @@ from formation.cli.apps.applying import apps_of
 from formation.cli.apps.options import load_definition
 from formation.cli.apps.project import find_project
 from formation.cli.apps.suggestions import ProjectOptions
+from formation.cli.compose.states import is_auxiliary
 from formation.cli.framework.context import Cli
-from formation.client.vms.condition import service_of
+from formation.client.vms.condition import is_one_off, service_of
 from formation.core.errors import FormationError, NotFoundError, UsageError
 
 if TYPE_CHECKING:
@@ -45,6 +46,8 @@ class Project:
     source: ProjectOptions
     """What is read. A file from standard input has been saved."""
     is_dry_run: bool = False
+    has_all_resources: bool = False
+    """Volumes and networks that no service uses count too."""
     options: ProjectOptions
     """The options as they were given, for suggested commands."""
 
@@ -87,11 +90,15 @@ class Project:
         """Load the app, or some services with their dependencies, and print its warnings. Raises UsageError."""
         return load_definition(self.cli, self.source, services)
 
-    def model(self, services: Sequence[str] = ()) -> Model:
-        """Load the merged files, whether or not they can be deployed. Raises ComposeError."""
+    def model(self, services: Sequence[str] = (), **steps: Any) -> Model:
+        """Load the merged files, whether or not they can be deployed. `steps` are for `load_project`. Raises ComposeError."""
         from formation.compose.load.project import load_project
 
-        return self.source.read(load_project, profiles=self.source.profiles or (), services=services)
+        return self.source.read(partial(load_project, **steps), profiles=self.source.profiles or (), services=services)
+
+    def with_all_profiles(self) -> Project:
+        """Return the project with every service of its files active."""
+        return replace(self, source=replace(self.source, profiles=["*"]))
 
     def vms(self, services: Sequence[str] | None = None) -> list[ShownVm]:
         """Return the API's records of the VMs of all or some services, by service and replica, without stand-ins.
@@ -124,6 +131,18 @@ class Project:
         if not (chosen := [vm for vm in vms if index in (0, replica_of(vm))]):
             raise NotFoundError(f"service {service} has no replica {index}", hint=f"formation compose ps -a {service}")
         return min(chosen, key=lambda vm: vm["phase"] != "running")
+
+    def one_offs(self, services: Sequence[str] | None = None) -> list[ShownVm]:
+        """Return the API's records of the containers that `run` has made for all or some services."""
+        from formation.apps.status.app_status import app_vms
+
+        vms = app_vms(self.cli.client, own_id(self.cli), self.name)
+        return [vm for vm in vms if is_one_off(vm) and (not services or service_of(vm) in services)]
+
+    def orphans(self, vms: Sequence[ShownVm]) -> set[str]:
+        """Return the services of these VMs that have left the file. Without a file, there are none."""
+        declared = self._declared()
+        return {service_of(vm) for vm in vms if declared and not is_auxiliary(vm)} - declared
 
     def _declared(self) -> set[str]:
         try:

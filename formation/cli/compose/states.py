@@ -9,7 +9,7 @@ from typing import Any, TypedDict
 
 from formation.api.vms import ShownVm
 from formation.apps.engine.urls import relayed_ports_of
-from formation.client.vms.condition import app_of, health_of, is_failing, service_of, shown_state
+from formation.client.vms.condition import app_of, health_of, is_failing, is_one_off, service_of, shown_state
 from formation.client.vms.containers import is_app_vm, with_inherited
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.model.workload.reasons import Reason, parse_reason
@@ -19,6 +19,8 @@ STATES = ("created", "running", "paused", "restarting", "exited", "removing", "d
 _BY_PHASE = {"stopped": "exited", "failed": "exited", "paused": "paused", "deleting": "removing", "unknown": "unknown"}
 _ENDED_WITH = re.compile(r"the service (?:ended with status ([0-9]{1,3})|ran out of memory)")
 _KILLED_STATUS = 137
+UNKNOWN_STATUS = 143
+"""For a stopped service whose status is not recorded, which must not pass for a success. It is that of SIGTERM."""
 
 
 class Publisher(TypedDict):
@@ -40,6 +42,8 @@ def is_auxiliary(vm: ShownVm) -> bool:
 def state_of(vm: ShownVm) -> str:
     """Return one of `STATES`."""
     phase, kind = vm["phase"], parse_reason(vm["reason"])
+    if is_one_off(vm) and kind is Reason.MAINTENANCE:
+        return "running"
     if not vm["placement"] or kind is Reason.WAITING or (phase == "stopped" and not _has_run(vm)):
         return "created"
     if phase in _BY_PHASE or kind is Reason.MAINTENANCE:
@@ -91,8 +95,10 @@ def publishers_of(vm: ShownVm) -> list[Publisher]:
 def summary_of(vm: ShownVm, *, now_ms: int) -> dict[str, Any]:
     """Return a row of `ps`."""
     spec, state, publishers = vm["spec"], state_of(vm), publishers_of(vm)
-    process = spec.get("process") or {}
+    # The command of a one-off is not recorded.
+    process = {} if is_one_off(vm) else spec.get("process") or {}
     command = shlex.join([*(process.get("entrypoint") or ()), *(process.get("args") or ())])
+    labels = {"project": app_of(vm), "service": service_of(vm), "oneoff": is_one_off(vm)}
     return {
         "ID": vm["vm_id"],
         "Name": spec["name"],
@@ -114,6 +120,7 @@ def summary_of(vm: ShownVm, *, now_ms: int) -> dict[str, Any]:
         "Publishers": publishers,
         "Mounts": ",".join(volume["name"] for volume in with_inherited(vm)["spec"].get("volumes") or ()),
         "Networks": ",".join(spec.get("networks") or ()),
+        "Labels": ",".join(f"com.docker.compose.{key}={value}" for key, value in labels.items()),
         "Node": vm["node"],
         "Reason": vm["reason"],
     }

@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from formation.cli.apps.applying import IgnoreBackupFailure, apply_plan, live_progress, preview_plan
-from formation.cli.apps.up import Build, NoDeps, Prefer, Recreate
+from formation.cli.apps.up import Build, NoDeps, Prefer, Recreate, without_dependencies
 from formation.cli.compose.attached import Attachment, run_attached
 from formation.cli.compose.group import verb
 from formation.cli.compose.lifecycle import StopTimeout, WaitTimeout, stop_timeout_of
-from formation.cli.compose.logs import NoColor, NoPrefix
+from formation.cli.compose.logs import NoPrefix
+from formation.cli.compose.orphans import RemoveOrphans, removes_orphans, settle_orphans
 from formation.cli.compose.project import Project, Services
 from formation.cli.compose.states import has_ended, is_auxiliary
 from formation.cli.framework.command import Yes, inherit_options
@@ -32,9 +33,7 @@ _Policy = Literal["policy", "missing", "always", "never", "build"]
 Pull = Annotated[_Policy, typer.Option("--pull", metavar="always|missing|never", help="When to pull images.")]
 NoBuild = Annotated[bool, typer.Option("--no-build", help="Build nothing; pull the images that have a name.")]
 NoRecreate = Annotated[bool, typer.Option("--no-recreate", help="Leave the definitions of existing services as they are.")]
-RemoveOrphans = Annotated[bool, typer.Option("--remove-orphans", help="Remove the services that have left the file.")]
 Scale = Annotated[list[str] | None, typer.Option("--scale", metavar="SERVICE=COUNT", help="Set a service's replicas.")]
-Ignored = Annotated[bool, typer.Option("--quiet-pull", "--quiet-build", hidden=True)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,7 +67,6 @@ class _Request:
     unsupported={
         "-V --renew-anon-volumes": "first delete them: formation compose rm -sfv SERVICE",
         "-w --watch": "run formation compose up -d again after a change",
-        "--menu": "omit it",
     },
 )
 def bring_up(
@@ -97,12 +95,10 @@ def bring_up(
     no_attach: Annotated[list[str] | None, typer.Option("--no-attach", metavar="SERVICE", help="Hide its log.")] = None,
     attach_dependencies: Annotated[bool, typer.Option("--attach-dependencies", help="Show their logs too.")] = False,
     timestamps: Annotated[bool, typer.Option("--timestamps", help="Show each line's time in UTC.")] = False,
-    no_color: NoColor = False,
     no_log_prefix: NoPrefix = False,
     ignore_backup_failure: IgnoreBackupFailure = False,
     prefer: Prefer = None,
     yes: Yes = False,
-    ignored: Ignored = False,
 ) -> int:
     """Create and start services.
 
@@ -153,13 +149,15 @@ def bring_up(
         return deploy()
     named = own if attach_dependencies else services or own
     wanted = attach or [name for name in named if model.section("services")[name].value_at("attach", default=True)]
+    shown = set(wanted) - set(no_attach or ())
     attachment = Attachment(
         services={*own, *(each.name for each in plan.plan.services if each.action != "remove")},
-        shown=set(wanted) - set(no_attach or ()),
+        shown=shown,
+        awaited=services or shown or own,
         abort_on="failure" if abort_on_failure else "exit" if aborts else "",
         exit_code_from=exit_code_from,
         stop_timeout_s=stop_timeout_s,
-        style={"has_color": not no_color, "has_prefix": not no_log_prefix, "has_times": timestamps},
+        style={"has_prefix": not no_log_prefix, "has_times": timestamps},
     )
     return run_attached(project, attachment, deploy)
 
@@ -167,11 +165,26 @@ def bring_up(
 @verb("create", examples=("formation compose create",), has_dry_run=True)
 @inherit_options(
     bring_up,
-    only=("build", "no_build", "pull", "force_recreate", "no_recreate", "remove_orphans", "scale", "prefer", "yes", "ignored"),
+    only=("build", "no_build", "pull", "force_recreate", "no_recreate", "remove_orphans", "scale", "prefer", "yes"),
 )
 def create_services(project: Project, services: Services = None, **options: Any) -> int:
     """Create services without starting them."""
     return bring_up(project, services, no_start=True, **options)
+
+
+@verb("scale", examples=("formation compose scale worker=3",), has_dry_run=True)
+def scale_services(
+    project: Project,
+    counts: Annotated[list[str], typer.Argument(metavar="SERVICE=COUNT...", help="A service and its number of replicas.")],
+    no_deps: NoDeps = False,
+    yes: Yes = False,
+) -> int:
+    """Set the number of a service's replicas.
+
+    The number lasts until the next up.
+    """
+    services = [text.partition("=")[0] for text in counts]
+    return bring_up(project, services, detach=True, scale=counts, no_deps=no_deps, yes=yes)
 
 
 def _refuse_both(is_both: object, one: str, other: str) -> None:
@@ -181,18 +194,21 @@ def _refuse_both(is_both: object, one: str, other: str) -> None:
 
 def _plan(project: Project, model: Model, request: _Request, *, is_attached: bool) -> tuple[AppPlan, list[str]]:
     """Return the plan, and the services to start after it."""
+    if project.has_all_resources:
+        hint = "omit it; a volume or network is created with the first service that uses it"
+        raise UsageError("--all-resources is not supported for a deployment", hint=hint)
     _refuse_both(request.build and request.no_build, "--build", "--no-build")
     _refuse_both(request.no_recreate and (request.force_recreate or request.recreates_deps), "--no-recreate", "recreation")
     app, vms, declared = _definition(project, model, request), project.vms(), model.section("services")
     existing, running = set(map(service_of, vms)), {service_of(vm) for vm in vms if not has_ended(vm)}
     orphans = {service_of(vm) for vm in vms if not is_auxiliary(vm)} - {*declared, *model.inactive_services}
-    removes = request.remove_orphans or _is_set(model, "COMPOSE_REMOVE_ORPHANS")
-    if orphans and not (removes or _is_set(model, "COMPOSE_IGNORE_ORPHANS")):
-        project.cli.out.warn(f"found orphan services ({', '.join(sorted(orphans))}); remove them with --remove-orphans")
+    removes = removes_orphans(model, flag=request.remove_orphans)
+    settle_orphans(project, model, orphans, removes=removes)
     named = request.services or [each.name for each in app.services if each.name in declared]
     wanted = [each.name for each in app.services if each.name in declared and (each.name in named or not request.no_deps)]
-    kept = {*declared} - {*wanted} if request.no_deps and request.services else set()
-    app = app.without({*kept, *(() if removes else orphans), *(existing if request.no_recreate else ())})
+    if request.no_deps and request.services:
+        app = without_dependencies(project.cli, app, {*declared} - {*wanted})
+    app = app.without({*(() if removes else orphans), *(existing if request.no_recreate else ())})
     # A service that ends while it is being deployed would fail the release, so these start afterwards.
     stopped = wanted if request.no_start else [name for name in wanted if request.aborts and name not in running]
     plan = project.apps.plan(
@@ -242,10 +258,6 @@ def _definition(project: Project, model: Model, request: _Request) -> AppDefinit
     if request.no_build:
         app = replace(app, services=tuple(replace(each, build=None) if each.image else each for each in app.services))
     return app
-
-
-def _is_set(model: Model, variable: str) -> bool:
-    return model.environment.get(variable, "").lower() in ("1", "t", "true", "y")
 
 
 def _command(project: Project, request: _Request) -> str:

@@ -316,34 +316,34 @@ def to_json_line(value: Any) -> str:
     return _escaped(json.dumps(value, ensure_ascii=not is_utf8(sys.stdout), separators=(",", ":")))
 
 
-def to_yaml(value: Any) -> str:
-    """Format JSON-like data as block-style YAML. Strings that could be misread are quoted as in JSON."""
-    return "\n".join(_yaml_lines(value))
+def to_yaml(value: Any, *, plain: re.Pattern[str] = _YAML_PLAIN) -> str:
+    """Format JSON-like data as block-style YAML. Strings that are not `plain` could be misread, and are quoted as in JSON."""
+    return "\n".join(_yaml_lines(value, plain))
 
 
-def _yaml_lines(value: Any) -> Iterable[str]:
+def _yaml_lines(value: Any, plain: re.Pattern[str]) -> Iterable[str]:
     if isinstance(value, Mapping) and value:
         for key, item in value.items():
-            yield from _yaml_item(f"{_yaml_scalar(str(key))}:", item)
+            yield from _yaml_item(f"{_yaml_scalar(str(key), plain)}:", item, plain)
     elif isinstance(value, list | tuple) and value:
         for item in value:
-            lines = list(_yaml_lines(item))
+            lines = list(_yaml_lines(item, plain))
             yield f"- {lines[0]}"
             yield from (f"  {line}" for line in lines[1:])
     else:
-        yield _yaml_scalar(value)
+        yield _yaml_scalar(value, plain)
 
 
-def _yaml_item(head: str, item: Any) -> Iterable[str]:
+def _yaml_item(head: str, item: Any, plain: re.Pattern[str]) -> Iterable[str]:
     if isinstance(item, Mapping | list | tuple) and item:
         yield head
-        yield from (f"  {line}" for line in _yaml_lines(item))
+        yield from (f"  {line}" for line in _yaml_lines(item, plain))
     else:
-        yield f"{head} {_yaml_scalar(item)}"
+        yield f"{head} {_yaml_scalar(item, plain)}"
 
 
-def _yaml_scalar(value: Any) -> str:
-    if isinstance(value, str) and _YAML_PLAIN.match(value) and value.lower() not in _YAML_WORDS:
+def _yaml_scalar(value: Any, plain: re.Pattern[str]) -> str:
+    if isinstance(value, str) and plain.fullmatch(value) and value.lower() not in _YAML_WORDS:
         return value
     return _escaped(json.dumps(value, ensure_ascii=not is_utf8(sys.stdout)))
 

@@ -8,8 +8,9 @@ versions with different internals, fall back to typer's own parsing.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from enum import Enum
+from itertools import chain
 from pathlib import Path
 from typing import Any, ClassVar, Literal, get_args, get_origin
 
@@ -17,6 +18,9 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from formation.core.errors import UsageError
+
+# The spellings of Go's strconv.ParseBool.
+_TRUE, _FALSE = ("1", "t", "T", "true", "True", "TRUE"), ("0", "f", "F", "false", "False", "FALSE")
 
 
 class PlainCommand(TyperCommand):
@@ -28,7 +32,7 @@ class PlainCommand(TyperCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the arguments, and explain an unsupported Docker flag."""
         try:
-            return super().parse_args(ctx, args)
+            return super().parse_args(ctx, _without_flag_values(self.get_params(ctx), args, ctx.allow_interspersed_args))
         except typer.TyperException as error:
             if (flag := getattr(error, "option_name", "")) not in self.unsupported:
                 raise
@@ -69,9 +73,44 @@ class TrailingArgsCommand(PlainCommand):
 class PlainGroup(TyperGroup):
     """A group that parses simple parameter types without pydantic."""
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the arguments before the subcommand."""
+        return super().parse_args(ctx, _without_flag_values(self.get_params(ctx), args, ctx.allow_interspersed_args))
+
     def get_params(self, ctx: Any) -> Any:
         """Return the parameters, with this module's parsers installed."""
         return _with_readers(super().get_params(ctx))
+
+
+def _without_flag_values(parameters: Any, args: list[str], is_interspersed: bool) -> list[str]:
+    """Rewrite Docker's `--flag=true` and `--flag=false`. The values of options and another program's arguments stay."""
+    options = {name: each for each in parameters if each.param_type_name == "option" for name in each.opts}
+    valued = {name for name, each in options.items() if not (each.is_flag or each.count)}
+    # Each option is one item with its value.
+    items: list[list[str]] = []
+    rest = list(args)
+    while rest and rest[0] != "--" and (is_interspersed or rest[0].startswith("-")):
+        word = rest.pop(0)
+        name, _, value = word.partition("=")
+        flag = options[name] if name in options and name not in valued else None
+        if flag is not None and value in _TRUE:
+            items.append([name])
+        elif flag is not None and value in _FALSE:
+            items = [item for item in items if item[0] not in flag.opts]
+            items += [[opposite] for opposite in flag.secondary_opts[:1]]
+        elif rest and _awaits_value(word, valued):
+            items.append([word, rest.pop(0)])
+        else:
+            items.append([word])
+    return [*chain.from_iterable(items), *rest]
+
+
+def _awaits_value(word: str, valued: Collection[str]) -> bool:
+    """Whether the next word is this one's value, as after `--user` or `-itu`."""
+    if word.startswith("--") or not word.startswith("-"):
+        return word in valued
+    positions = [index for index, letter in enumerate(word) if f"-{letter}" in valued]
+    return positions[:1] == [len(word) - 1]
 
 
 def _with_readers(parameters: Any) -> Any:

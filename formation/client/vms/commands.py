@@ -74,6 +74,8 @@ def one_off(
     *,
     replaces_entrypoint: bool = False,
     is_detached: bool = False,
+    has_open_input: bool = False,
+    owns_guest: bool = False,
     mounts: Sequence[Mount] = (),
 ) -> Iterator[Program]:
     """Yield the program that runs `program` as a one-off. The block must run it; changes to `mounts` are fetched afterwards.
@@ -81,6 +83,9 @@ def one_off(
     Args:
       program: its arguments follow the image's entrypoint. Without any, the service's own command runs.
       is_detached: the yielded program ends once the command has started, whose output goes to the VM's log.
+      has_open_input: a detached command that reads its input waits, instead of finding its end.
+      owns_guest: further programs join the command, and the guest ends with a detached one. An older guest does neither, and
+        is stopped later for being unused.
 
     Raises:
       ConflictError: the guest was booted by an older version.
@@ -100,6 +105,9 @@ def one_off(
         flags += "e"
     if is_detached:
         flags += "d"
+        flags += "i" if has_open_input else ""
+    if owns_guest:
+        flags += "x"
     head = (run_id, flags, program.user, program.folder, str(len(mounts)))
     try:
         for mount, directory in zip(mounts, staged, strict=True):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from enum import Enum
 
-from formation.api.records import VmSpecJson
+from formation.api.records import VmRecordJson, VmSpecJson
 from formation.api.vms import ShownVm
 from formation.core.errors import ConflictError
 from formation.core.model.workload.sleep import SLEEPING
@@ -30,6 +30,15 @@ def app_of(vm: ShownVm) -> str:
 def service_of(vm: ShownVm) -> str:
     """Return the name that a VM's service has in the Compose file; empty if it is in no app."""
     return member["service"] if (member := vm["spec"].get("app")) else ""
+
+
+def is_one_off(vm: VmRecordJson) -> bool:
+    """Whether a VM is the container of a `compose run`."""
+    if not (original := vm["spec"].get("stands_in_for")):
+        return False
+    from formation.core.model.workload.member import names_one_off
+
+    return names_one_off(name=vm["spec"]["name"], stands_in_for=original)
 
 
 def service_name(vm: ShownVm) -> str:

@@ -24,6 +24,7 @@ from formation.client.trees.channel import Connect, connector, open_channel
 from formation.client.trees.progress import Meter
 from formation.client.vm_request import desire_of, request_of
 from formation.client.vms import maintenance
+from formation.client.vms.condition import is_one_off
 from formation.client.vms.growing_disks import with_growing_root
 from formation.client.vms.updates import spec_of
 from formation.client.vms.waiting import await_vm
@@ -99,9 +100,10 @@ class Access:
             await_vm(self._api, vm["vm_id"], _is_resting, what="has not stopped", timeout_s=timeout_s, on_tick=self._tick)
 
     def start(self, vms: Sequence[ShownVm]) -> None:
-        """Ask for VMs that `stop` has stopped to run again."""
+        """Ask for VMs that `stop` has stopped to run again. A one-off has ended with that stop."""
         for vm in reversed(vms):
-            self._submit(desire_of(self._read(vm["vm_id"]), Desired.RUNNING), vm["vm_id"])
+            if not is_one_off(vm):
+                self._submit(desire_of(self._read(vm["vm_id"]), Desired.RUNNING), vm["vm_id"])
 
     @contextmanager
     def _temporary(self, *, may_write: bool, node: str) -> Iterator[str]:

@@ -157,8 +157,9 @@ int wait_passing_signals(pid_t child, bool is_init);
 int refuse_command(const char *why);
 /* Block all signals, and clone a process with its own PID and mount namespaces. */
 pid_t fork_isolated(void);
-/* Return in a child of `fork_for_crun`. The caller is PID 1, so the container does not outlive it. */
-void fork_container(bool has_init);
+/* Return in a child of `fork_for_crun`. The caller is PID 1, so the container does not outlive it.
+ * `on_start`, if any, gets the id of the container's first process. */
+void fork_container(bool has_init, void (*on_start)(pid_t first));
 /* `fork_isolated`, then `fork_container`. The caller's process passes signals on, and ends with the command's status. */
 void fork_temporary_container(void);
 

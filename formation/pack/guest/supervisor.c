@@ -243,7 +243,9 @@ static void stop_service(void) {
     int64_t until_ms = now_ms() + timeout_s * 1000LL;
     end_network_run();
     if (!access(in_home("container/pre_stop.0"), F_OK)) {
-        run_pre_stop(until_ms);
+        /* A client that shortens the stop timeout writes this file, because Docker's `-t` does not apply to hooks. */
+        const char *hook_timeout_s = read_file(home, "/vm/hook_timeout_s", &(size_t){0});
+        run_pre_stop(hook_timeout_s ? now_ms() + atoi(hook_timeout_s) * 1000LL : until_ms);
         until_ms = MAX(until_ms, now_ms() + AFTER_HOOKS_MS);
     }
     if (service) signal_service(service, number > 0 && number < NSIG ? number : SIGTERM);

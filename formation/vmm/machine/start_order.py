@@ -2,7 +2,7 @@
 
 1. Whether a dependency runs is taken from its node's announcement, because after a power cut its status still says `running`.
    That a job has completed is taken from the replicated state, because that stays true.
-2. A name is met if one VM that gets its traffic is: the VM of that name, a replica, or a stand-in.
+2. A name is met if one VM that gets its traffic is: the VM of that name, a replica, or a stand-in. A one-off is none.
 3. A first boot waits for required dependencies without a limit, so that a service never meets a database before its migration.
 4. Any other wait ends, because a service that runs without its dependency can retry, and one that is down cannot.
 """
@@ -13,7 +13,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from formation.core.model.workload.member import Condition, Dependency
+from formation.core.model.workload.member import Condition, Dependency, names_one_off
 from formation.core.model.workload.runs import has_completed
 from formation.core.own_names import own_name
 from formation.core.spec import Desired, VmPhase, VmRecord, VmSpec
@@ -64,7 +64,8 @@ def find_unmet(
     """
     by_name: dict[str, list[VmRecord]] = {}
     for vm in vms:
-        for name in targets_of(vm.spec) if vm.owner == record.owner else ():
+        is_one_off = names_one_off(name=vm.spec.name, stands_in_for=vm.spec.stands_in_for)
+        for name in targets_of(vm.spec) if vm.owner == record.owner and not is_one_off else ():
             by_name.setdefault(name, []).append(vm)
     is_first_boot = not (record.status.job.runs or has_ever_run(record, vms, has_run))
     unmet = []

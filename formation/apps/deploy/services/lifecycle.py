@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 
 from formation.apps.engine.deployer import Deployer
 from formation.apps.engine.progress import Reporter
@@ -21,23 +22,25 @@ from formation.core.model.process import stop_timeout_s
 from formation.core.own_names import own_name
 from formation.core.spec import Desired, VmPhase
 
-# The guest reads this file when it is asked to stop.
-_SET_TIMEOUT = f'echo "$1" >{GUEST_HOME}/vm/stop_timeout_s'
+# The guest reads these files when it is asked to stop.
+_SET_TIMEOUTS = f'echo "$1" >{GUEST_HOME}/vm/stop_timeout_s && echo "$2" >{GUEST_HOME}/vm/hook_timeout_s'
 # The main process is the first to have joined the service's cgroup.
 _SIGNAL = f'read -r pid <{GUEST_HOME}/cgroup/service/cgroup.procs && kill -s "$1" "$pid"'
 
 
 def stop_services(session: AppSession, services: Collection[str], report: Reporter) -> tuple[str, ...]:
-    """Stop services, and return the names of those that were running."""
+    """Stop services, and return the names of those that were running. One-offs stop only with the whole app."""
     await_update(session, report)
     observed = session.observe()
+    if services:
+        observed = replace(observed, vms={name: vm for name, vm in observed.vms.items() if not vm.is_one_off})
     started_s = time.monotonic()
     plan = plan_stop(observed, selected(observed, services))
     Deployer(session, report, number=observed.number, is_removal=True).apply(plan)
     names = tuple(each.name for each in plan.services if each.steps)
     now = session.observe()
     for name in names:
-        if late := [vm for vm in now.members(name) if vm.node_id and not vm.has_ended]:
+        if late := [vm for vm in now.members(name) if vm.node_id and not (vm.has_ended or vm.is_one_off)]:
             message = f"{own_name(late[0].spec.name)} has not stopped yet: {late[0].reason or late[0].phase}"
             raise QuorumError(message, hint=f"{late[0].node} stops it as soon as it can; see formation app show {session.name}")
         report("done", name, "stopped", since_s=started_s)
@@ -76,14 +79,16 @@ def signal_services(session: AppSession, services: Collection[str], signal: str,
         raise ConflictError(f"cannot send SIG{signal}: no such service is running", hint=f"formation app show {session.name}")
     for vm in vms:
         with report.task(service_of(vm.spec), f"sent SIG{signal} to {own_name(vm.spec.name)}"):
-            _run_script(session, vm, _SIGNAL, str(SIGNAL_NUMBERS[signal]))
+            _run_script(session, vm, _SIGNAL, SIGNAL_NUMBERS[signal])
 
 
 @contextmanager
-def stopping_within(session: AppSession, services: Collection[str], timeout_s: int | None, report: Reporter) -> Iterator[None]:
+def stopping_within(
+    session: AppSession, services: Collection[str], timeout_s: int | None, report: Reporter, *, limits_hooks: bool = False
+) -> Iterator[None]:
     """Give services that stop during the block only this long before SIGKILL. None leaves them their own timeout.
 
-    A node enforces the VM's own timeout, so this can only shorten it.
+    A node enforces the VM's own timeout, so this can only shorten it. `pre_stop` hooks keep that time, unless `limits_hooks`.
     """
     if timeout_s is None:
         yield
@@ -98,7 +103,7 @@ def stopping_within(session: AppSession, services: Collection[str], timeout_s: i
             elif timeout_s < own_s:
                 try:
                     changed.append(vm)
-                    _run_script(session, vm, _SET_TIMEOUT, str(timeout_s))
+                    _run_script(session, vm, _SET_TIMEOUTS, timeout_s, timeout_s if limits_hooks else own_s)
                 except FormationError as exc:
                     report("warning", name, f"it keeps its stop timeout of {own_s} s: {exc.message}")
         yield
@@ -109,12 +114,13 @@ def stopping_within(session: AppSession, services: Collection[str], timeout_s: i
             for vm in changed:
                 same = now.get(vm.spec.name)
                 if same is not None and same.spec == vm.spec:
-                    _run_script(session, vm, _SET_TIMEOUT, str(stop_timeout_s(vm.spec.process)))
+                    own_s = stop_timeout_s(vm.spec.process)
+                    _run_script(session, vm, _SET_TIMEOUTS, own_s, own_s)
 
 
 def _running(session: AppSession, services: Collection[str], *, wakes: bool) -> list[ObservedVm]:
     """Return the VMs whose guests can run a command. An app VM or a file server counts only if it is named."""
-    members = session.observe().members()
+    members = [vm for vm in session.observe().members() if not vm.is_one_off]
     if services:
         chosen = [vm for vm in members if service_of(vm.spec) in services]
     else:
@@ -128,9 +134,9 @@ def _can_run_commands(vm: ObservedVm, *, wakes: bool) -> bool:
     return not vm.is_waiting and (wakes or not vm.record.status.is_asleep)
 
 
-def _run_script(session: AppSession, vm: ObservedVm, script: str, argument: str) -> None:
+def _run_script(session: AppSession, vm: ObservedVm, script: str, *arguments: int) -> None:
     vm_id = vm.record.vm_id
-    program = Program(arguments=(BUSYBOX, "sh", "-c", script, "sh", argument))
+    program = Program(arguments=(BUSYBOX, "sh", "-c", script, "sh", *map(str, arguments)))
     done = run_program(session.api, vm_id, program, permit=session.permit("vm.exec", vm_id))
     if done.status:
         cause = done.errors.decode(errors="replace").strip()[:200] or "its service is not running"

@@ -113,6 +113,11 @@ def describe_restart(cause: str, *, pause: str, count: int) -> str:
     return f"{cause}; restarting in {pause}, for the {count}{ending} time"
 
 
+def reports_failed_hook(text: str) -> bool:
+    """Whether a status reason is a failed `post_start` hook, also if its node is going to restart the service."""
+    return text.startswith(_PREFIXES[Reason.HOOK_FAILED])
+
+
 def reports_unusable_disk(text: str) -> bool:
     """Whether any part of a status reason or a copy's problem says that one of the VM's disks is missing or damaged."""
     return MISSING_ON in text or DAMAGED_ON in text

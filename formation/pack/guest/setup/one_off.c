@@ -3,7 +3,9 @@
  * The command gets the service's entrypoint, user, variables and mounts, as a second container of a service would. It has its own
  * PID and mount namespaces, and shares the network. An empty USER or DIRECTORY means the service's, and no ARGUMENT means its
  * command. FLAGS has `e` if the arguments replace the entrypoint too, and `d` to continue in the background with the service's
- * log as output. Each variable `+NAME=value` of this process becomes NAME. setup/one_off_root.c describes the root and the mounts.
+ * log as output; `i` then keeps the input open. With `x`, the guest is a container that exists for this command: further programs
+ * join the command as they would a service, and a detached one's end is reported as a service's.
+ * Each variable `+NAME=value` of this process becomes NAME. setup/one_off_root.c describes the root and the mounts.
  *
  * This process stays outside the namespaces, passes signals on, and removes the root. The link `runs/ID` in the runtime's
  * directory leads to an existing process for as long as the command runs. The host side is formation/client/vms/commands.py.
@@ -22,6 +24,10 @@
 #include "../agent.h"
 
 enum { FIXED_COUNT = 5, MOUNT_FIELD_COUNT = 3, START_HEAD_SIZE = 7 };
+
+static const char *run_id;
+/* A detached command's caller waits for a byte from this pipe. */
+static int started = -1;
 
 struct payload {
     char *data;
@@ -78,21 +84,27 @@ static void begin(struct payload *payload) {
 }
 
 /* Return in a new session that writes to the service's log. The caller's process ends once `runs/ID` exists. */
-static void detach(int *started) {
-    int ends[2];
+static void detach(bool has_open_input) {
+    int ends[2], input[2];
     pid_t pid = pipe2(ends, O_CLOEXEC) ? -1 : fork();
     if (pid < 0) _exit(NOT_RUN_STATUS);
     if (pid) close(ends[1]), _exit(read(ends[0], &(char){0}, 1) == 1 ? 0 : NOT_RUN_STATUS);
-    *started = ends[1];
+    started = ends[1];
     setsid();
-    dup2(open("/dev/null", O_RDONLY | O_CLOEXEC), 0);
+    dup2(has_open_input && !pipe2(input, O_CLOEXEC) ? input[0] : open("/dev/null", O_RDONLY | O_CLOEXEC), 0);
     dup2(open(in_home("log"), O_WRONLY | O_CLOEXEC), 1);
     dup2(1, 2);
 }
 
+/* This process has a /proc of its own, which the others reach through `runs/ID`. */
+static void take_place_of_service(pid_t first) {
+    symlink(formatted("runs/%s/root/proc/%d/ns", run_id, first), in_home("namespaces"));
+    if (started >= 0) write(started, "", 1);
+}
+
 int run_one_off(int count, char **arguments) {
     char directory[PATH_MAX], link[PATH_MAX], process[32];
-    int mount_count = count < FIXED_COUNT ? -1 : atoi(arguments[4]), started = -1;
+    int mount_count = count < FIXED_COUNT ? -1 : atoi(arguments[4]);
     if (mount_count < 0 || mount_count > (count - FIXED_COUNT) / MOUNT_FIELD_COUNT || strpbrk(arguments[0], "/.")) return 2;
     char **mounts = arguments + FIXED_COUNT, **command = mounts + mount_count * MOUNT_FIELD_COUNT;
     const char *folder = or_file(arguments[3], "/image/workdir");
@@ -105,17 +117,18 @@ int run_one_off(int count, char **arguments) {
     uid_t user;
     gid_t group;
     if (!access(in_home("vm/maintenance"), F_OK)) service_owner(&user, &group), own_private_files(user, group);
-    if (strchr(arguments[1], 'd')) detach(&started);
+    if (strchr(arguments[1], 'd')) detach(strchr(arguments[1], 'i'));
     char *program = payload->data + START_HEAD_SIZE;
     next_string(&program), next_string(&program);
-    bool is_pid_1 = needs_pid_1(program);
+    bool is_pid_1 = needs_pid_1(program), owns_guest = is_sub_guest() && strchr(arguments[1], 'x');
+    run_id = arguments[0];
     pid_t child = fork_isolated();
     if (child < 0) return refuse_command(strerror(errno));
     if (!child) {
         const char *why = enter_one_off_root(directory, folder, mounts, mount_count);
         if (why) _exit(refuse_command(why));
         if (is_sub_guest()) {
-            fork_container(!is_pid_1);
+            fork_container(!is_pid_1, owns_guest ? take_place_of_service : NULL);
             begin_program(payload->data, payload->size);
         }
         pid_t inner = is_pid_1 ? 0 : fork();
@@ -124,8 +137,9 @@ int run_one_off(int count, char **arguments) {
     }
     snprintf(process, sizeof process, "/proc/%d", child);
     symlink(process, link);
-    if (started >= 0) write(started, "", 1);
+    if (started >= 0 && !owns_guest) write(started, "", 1);
     int status = wait_passing_signals(child, true);
     run_busybox((char *[]){"rm", "-rf", directory, link, NULL});
+    if (owns_guest && started >= 0) report("exited %d", status);
     return status;
 }

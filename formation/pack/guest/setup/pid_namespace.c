@@ -69,9 +69,10 @@ pid_t fork_isolated(void) {
     return syscall(SYS_clone, CLONE_NEWPID | CLONE_NEWNS | SIGCHLD, 0, 0, 0, 0);
 }
 
-void fork_container(bool has_init) {
+void fork_container(bool has_init, void (*on_start)(pid_t first)) {
     setpgid(0, 0);
     pid_t first = fork_for_crun("commands", has_init);
+    if (first > 0 && on_start) on_start(first);
     if (first) _exit(first < 0 ? refuse_command(strerror(errno)) : wait_passing_signals(first, true));
 }
 
@@ -79,5 +80,5 @@ void fork_temporary_container(void) {
     pid_t child = fork_isolated();
     if (child) _exit(child < 0 ? refuse_command(strerror(errno)) : wait_passing_signals(child, false));
     if (umount2("/proc", MNT_DETACH) || mount("proc", "/proc", "proc", 0, NULL)) _exit(refuse_command(strerror(errno)));
-    fork_container(true);
+    fork_container(true, NULL);
 }

@@ -3,18 +3,28 @@
 import json
 import re
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 import trio
 
 from formation.apps.deploy import sources
+from formation.apps.deploy.data import full_roots
+from formation.apps.engine import deployer
+from formation.apps.engine.session import AppSession
+from formation.apps.status import logs
+from formation.apps.updates.readiness import check_ready
 from formation.cli.main import run_command_line
+from formation.client.vm_request import desire_of
+from formation.client.vms.maintenance import close_event
 from formation.core.crypto.keys import write_key_file
-from formation.core.errors import UnavailableError
+from formation.core.errors import ConflictError, UnavailableError
 from formation.core.spec import Desired
+from formation.testing.containers import FakeContainer
 from tests.runner.tiers import sweep
 from tests.unit.apps.engine.test_deployer import CHECKED, after_db, digest_of, shop, user  # noqa: F401 - a fixture
-from tests.unit.node.nodes import USER
+from tests.unit.node.nodes import USER, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -189,3 +199,109 @@ async def test_restart_and_start_deliver_an_edited_file_and_nothing_else(project
         (other / "site.conf").write_text("another project's")
         await compose(f"--project-directory {other} -p shop restart web")
         assert me.vms["shop-web"].spec.secrets in seen
+
+
+async def test_a_one_off_has_its_own_container_which_disturbs_nothing(project, autojump_clock, monkeypatch):
+    # Sessions with a guest need real threads. tests/e2e/test_compose_commands.py has the commands themselves.
+    monkeypatch.setattr("formation.client.vms.guest.Guest.run", lambda _, *words: None if "/runs/" in words[-1] else b"99\0")
+    monkeypatch.setattr("formation.cli.guest.exec.run_program", lambda *_, **__: 0)
+
+    def one_offs():
+        return {name: vm for name, vm in me.vms.items() if vm.spec.stands_in_for}
+
+    async def end(name):
+        await me.nodes.submit(close_event(me.vms[name]), me.vms[name].vm_id)
+        await eventually(lambda: me.vms[name].status.phase == "stopped")
+
+    services = {"web": {"image": "web:1", "ports": ["8080:80"], "volumes": ["data:/data"]}}
+    async with project(services) as (me, compose):
+        assert await compose("run -d --name job --cap-drop chown web sleep 1d") == "job\n"
+        spec = one_offs()["job"].spec
+        assert (spec.is_in_maintenance, spec.publish, spec.guest.container.dropped_capabilities) == (True, (), ("CHOWN",))
+        assert spec.guest.shared == me.vms["shop-web"].spec.guest.shared
+        me.write({"web": services["web"] | {"image": "web:2"}})
+        for line in ("up -d", "restart", "stop", "start"):
+            await compose(line)
+            assert one_offs()["job"].spec == spec
+        assert await compose("ps --format {{.Name}}") == "shop-web\n"
+        assert await compose("ps -a --format {{.Name}}={{.State}}") == "shop-web=running\njob=running\n"
+        await end("job")
+        with pytest.raises(ConflictError, match="one-off"):
+            desire_of(msgspec.to_builtins(me.vms["job"]), "running")
+        assert (await me.call(me.apps.status, "shop"))["state"] == "running"
+        check_ready(await me.call(AppSession(me.apps._api, me.apps._find_signer, "shop").observe), changed=(), ailing=())
+        await compose("up -d")
+        assert "orphan one-offs (job)" in me.errors
+        await compose("up -d --remove-orphans")
+        assert (list(me.vms), await compose("volumes -q")) == (["shop-web"], "shop-data\n")
+        for _ in range(6):
+            await end((await compose("run -d web true")).strip())
+        assert len(one_offs()) == 4
+        await compose("run -d web sleep 1d")
+        await compose("down")
+        assert (me.vms, await me.outcomes()) == ({}, ["applied", "removed"])
+
+
+async def test_no_deps_waits_for_no_dependency_and_wait_has_the_exit_status(project, autojump_clock):
+    async with project({"other": {"image": "web:2"}}) as (me, compose):
+        tests = {"image": "migrate:1", "working_dir": "/exit-3", "restart": "no"}
+        me.write({"db": {"image": "db:1"}, "web": {"image": "web:1", "depends_on": ["db"]}, "tests": tests})
+        await compose("up -d --no-deps web")
+        assert me.boots == ["shop-web"]
+        await compose("scale web=2")
+        assert "shop-db" in [each.name for each in me.vms["shop-web-2"].spec.depends_on]
+        assert await compose("ps --services --orphans=false") == "db\nweb\n"
+        await me.nodes.submit(close_event(me.vms["shop-db"], Desired.PAUSED), me.vms["shop-db"].vm_id)
+        await eventually(lambda: me.vms["shop-db"].status.phase == "paused")
+        await compose("pause db", 1)
+        await compose("create tests")
+        await compose("start tests")
+        assert await compose("wait --down-project tests", 3) == "shop-tests exited with code 3\n"
+        assert me.vms == {}
+
+
+async def test_a_failed_hook_fails_the_command(project, autojump_clock, monkeypatch):
+    log = ["formation: shutting down", "formation: pre_stop hook 1 ended with status 9", "formation: shutting down"]
+    monkeypatch.setattr(logs, "app_logs", lambda *_: [SimpleNamespace(service="db", vm="shop-db", text=text) for text in log])
+    db = {"image": "db:1", "volumes": ["data:/data"], "pre_stop": [{"command": "dump"}]}
+    async with project({"db": db}) as (me, compose):
+        await compose("restart")
+        log.pop()
+        await compose("down -v", 1)
+        assert "service db: pre_stop hook 1 ended with status 9; nothing was removed" in me.errors
+        assert me.vms["shop-db"].spec.desired is Desired.STOPPED
+        await compose("down -v")
+
+        def fail_start(container):
+            for word in ("problem", "failed"):
+                container.say(f"{word} a post_start hook ended with status 7")
+
+        begin = FakeContainer.begin
+        monkeypatch.setattr(FakeContainer, "begin", fail_start)
+        me.write({"db": {"image": "db:1"}, "web": after_db("service_healthy")})
+        started_s = trio.current_time()
+        await compose("up -d", 1)
+        assert "post_start hook ended with status 7" in me.errors
+        assert trio.current_time() - started_s < 30
+        assert await compose("ps -a --format {{.State}} web") == "created\n"
+        monkeypatch.setattr(FakeContainer, "begin", begin)
+        await compose("up -d")
+        assert await compose("ps --services --status running") == "db\nweb\n"
+
+
+@pytest.mark.parametrize(("free_block_count", "expected"), [(100_000, ["shop-web-next", "shop-web"]), (0, ["shop-web"])])
+async def test_a_full_root_disk_makes_room_for_a_recreated_service(
+    project, autojump_clock, monkeypatch, free_block_count, expected
+):
+    trials, redefine = [], deployer.redefine
+
+    def record(*arguments, trial_timeout_s, **options):
+        trials.append(bool(trial_timeout_s))
+        redefine(*arguments, trial_timeout_s=trial_timeout_s, **options)
+
+    async with project({"web": {"image": "web:1"}}) as (me, compose):
+        measured = SimpleNamespace(output=f"{free_block_count} 4096 9999\n".encode())
+        monkeypatch.setattr(full_roots, "run_program", lambda *_, **__: measured)
+        monkeypatch.setattr(deployer, "redefine", record)
+        await compose("up -d --force-recreate")
+        assert (me.boots, trials) == (expected, [bool(free_block_count)])

@@ -4,7 +4,9 @@ import io
 import json
 
 import pytest
+import yaml
 
+from formation import __version__
 from formation.cli.compose.listing import print_rows
 from formation.cli.framework.context import Cli
 from formation.core.errors import UsageError
@@ -43,12 +45,61 @@ def test_config_prints_a_model_that_loads_again_as_itself(run, home, monkeypatch
     assert run("compose", "config", "-q").status == 1
 
 
+LITERAL = """
+services:
+  web:
+    build: ${CONTEXT}
+    ports: ["${PORT:-8080}:80", "${OTHER:?}:81", "82:82"]
+    volumes: ["${DATA}:/data"]
+    env_file: absent.env
+    environment: ["URL=${HOST:+http://$HOST}", "PRICE=$$5"]
+    stop_grace_period: ${GRACE}
+  part: {profiles: [extra], models: [chat]}
+models: {chat: {model: ai/small}}
+"""
+
+
+def test_config_leaves_out_the_steps_that_it_is_told_to(run, home, monkeypatch):
+    (home / "compose.yaml").write_text(LITERAL)
+    monkeypatch.chdir(home)
+    text = run("compose", "-p", "shop", "config", "--no-interpolate").out
+    assert '- ${PORT:-8080}:80\n      - "${OTHER:?}:81"\n      - mode: ingress\n        target: 82\n' in text
+    web = yaml.safe_load(text)["services"]["web"]
+    assert (web["build"], web["volumes"], web["environment"]["PRICE"]) == ("${CONTEXT}", ["${DATA}:/data"], "$$5")
+    variables = json.loads(run("compose", "-p", "shop", "config", "--variables", "--format", "json").out)
+    assert list(variables) == ["CONTEXT", "DATA", "GRACE", "HOST", "OTHER", "PORT"]
+    assert (variables["PORT"]["DefaultValue"], variables["HOST"]["PresenceValue"]) == ("8080", "http://$HOST")
+    assert [name for name, each in variables.items() if each["Required"]] == ["OTHER"]
+    for name, value in {"CONTEXT": ".", "OTHER": "81", "DATA": "./data", "GRACE": "1s"}.items():
+        monkeypatch.setenv(name, value)
+    config = ("compose", "-p", "shop", "--profile", "extra", "config", "--no-env-resolution")
+    assert "neither an image nor a build" in run(*config).err
+    assert run(*config, "--no-consistency", "--models").out == "ai/small\n"
+    before = run(*config, "--no-consistency", "--hash", "*").out.splitlines()
+    monkeypatch.setenv("PORT", "9090")
+    after = run(*config, "--no-consistency", "--hash", "part,web").out.splitlines()
+    assert [old == new for old, new in zip(before, after, strict=True)] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("line", "is_short"),
+    [
+        ("version --short=true", True),
+        ("version --short --short=false", False),
+        ("--dry-run=false version --short=1 --menu=false --progress plain --ansi never --no-color --quiet-pull", True),
+        ("version --format --short=true", False),
+    ],
+)
+def test_a_flag_takes_a_value_and_any_verb_takes_those_for_the_display(run, line, is_short):
+    assert run("compose", *line.split()).out == (f"{__version__}\n" if is_short else f"formation {__version__}\n")
+
+
 @pytest.mark.parametrize(
     ("line", "hint"),
     [
         ("up -V", "compose rm -sfv"),
         ("up --profile x", "before the verb"),
-        ("scale web=2", "--scale"),
+        ("attach --no-stdin web", "logs -f"),
         ("logs --since x", "42m"),
     ],
 )
