@@ -144,11 +144,11 @@ def test_bad_data_is_told_apart_from_an_app_that_cannot_start_sealed(tmp_path, f
 
 
 @pytest.mark.parametrize(("is_any_data", "outcome"), [(False, "failed"), pytest.param(True, "passed", marks=deep)])
-def test_a_backup_must_serve_the_ports_of_the_app_unless_no_clone_does(tmp_path, is_any_data, outcome):
+def test_a_backup_must_serve_the_ports_that_the_present_data_does(tmp_path, is_any_data, outcome):
     async def story(world, _, do):
         def move_port(rows):
             if is_any_data or later.isdisjoint(rows):
-                world.processes(CLONE_DB)[0].model.env["DEFECT"] = "other-port"
+                world.processes(CLONE_DB)[0].model.env["DEFECT"] = "loopback"
             return False
 
         await back_up(do, tmp_path, "usb")

@@ -62,6 +62,11 @@ def is_http(status: int | None) -> bool:
     return status not in (None, NOT_HTTP)
 
 
+def works(status: int | None) -> bool:
+    """Whether a port is open, and gives no server error."""
+    return status is not None and (status < HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.NOT_IMPLEMENTED)
+
+
 def worse_ports(*, before: Statuses, after: Statuses) -> dict[str, str]:
     """Return the ports whose response has become worse, each with a sentence."""
     worse = {}
@@ -77,7 +82,7 @@ def worse_ports(*, before: Statuses, after: Statuses) -> dict[str, str]:
 
 def silent_ports(statuses: Statuses) -> dict[str, str]:
     """Return the ports of the services that work on none of theirs, each with a sentence."""
-    working = {service_at(port) for port, status in statuses.items() if _works(status)}
+    working = {service_at(port) for port, status in statuses.items() if works(status)}
     silent = {}
     for port, status in statuses.items():
         if service_at(port) not in working:
@@ -134,10 +139,6 @@ def _open_ports(session: AppSession, vm: ObservedVm) -> list[str] | None:
 def _request(session: AppSession, vm: ObservedVm, port: int) -> int | None:
     answer = probe_http(session, vm.record.vm_id, port)
     return {AnswerKind.HTTP: answer.status, AnswerKind.NOT_HTTP: NOT_HTTP}.get(answer.kind)
-
-
-def _works(status: int | None) -> bool:
-    return status is not None and (status < HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.NOT_IMPLEMENTED)
 
 
 def _rank(status: int | None) -> int:

@@ -18,7 +18,7 @@ from formation.api.backups import DrillOutcome
 from formation.api.restores import FETCH_FOR_DRILL
 from formation.apps.clones.data import CloneData, present_release
 from formation.apps.clones.homes import BESIDE_ORIGINAL, NoRoomError, choose_homes
-from formation.apps.clones.ports import Statuses, port_statuses, silent_ports, worse_ports
+from formation.apps.clones.ports import port_statuses, service_at, silent_ports, works, worse_ports
 from formation.apps.clones.trial import ROOM_WAIT_S, try_clone
 from formation.apps.clones.verdict import Result, Verdict, judge_error
 from formation.apps.clones.watch import watch_unchecked
@@ -30,7 +30,7 @@ from formation.backup.target.drills import CAUSE_LENGTH_MAX, Drill, Fetched, Fet
 from formation.client.backups.jobs import start_job
 from formation.client.copies.lookup import time_text
 from formation.client.intents import now_ms
-from formation.core.errors import ConflictError, FormationError
+from formation.core.errors import ConflictError
 from formation.core.model.workload.clone import drill_name
 from formation.core.units import format_size
 from formation.core.workflows.journal import Journal
@@ -129,29 +129,19 @@ def _start(turn: Turn, app: str, fetched: Fetched, data: CloneData | None) -> Ve
     return verdict
 
 
-def _live_statuses(turn: Turn, app: str, fetched: Fetched) -> Statuses:
-    """Return what the app serves now, if it runs the backup's release and is awake."""
-    session = turn.session_for(app)
-    observed = session.observe()
-    is_asleep = any(vm.record.status.is_asleep for vm in observed.members())
-    if observed.applied is not None and observed.applied.number == fetched.release.number and not is_asleep:
-        # Its node may be away, or too old to answer a drill.
-        with suppress(FormationError):
-            return port_statuses(session)
-    return {}
-
-
 def _lost_port(turn: Turn, app: str, fetched: Fetched) -> str:
-    """Describe a port on which the backup's clone does worse than the app, and than a clone with the present data."""
-    clone, live = turn.session_for(drill_name(app)), _live_statuses(turn, app, fetched)
-    worse = worse_ports(before=live, after=port_statuses(clone, like=live))
-    if not (worse and fetched.volumes):
+    """Describe a port on which the backup's clone does worse than one with the present data."""
+    clone = turn.session_for(drill_name(app))
+    statuses = port_statuses(clone)
+    listening = {service_at(port) for port in statuses}
+    exposing = {each.name for each in fetched.release.services if each.spec.expose and each.spec.job is None}
+    if not fetched.volumes or (exposing <= listening and all(map(works, statuses.values()))):
         return ""
-    turn.report("note", app, "trying its present data, to tell a bad backup from a port that needs the network")
+    turn.report("note", app, "trying its present data, to see whether it then serves more")
     if _start(turn, app, fetched, None).result is not Result.HEALTHY:
         return ""
-    anyway = worse_ports(before=live, after=port_statuses(clone, like=live))
-    return next((cause for port, cause in worse.items() if port not in anyway), "")
+    present = port_statuses(clone)
+    return min(worse_ports(before=present, after={port: statuses.get(port) for port in present}).values(), default="")
 
 
 def _check_data(turn: Turn, target: str, app: str, fetched: Fetched, verdict: Verdict) -> Drill | None:

@@ -72,9 +72,6 @@ class Authority:
         is_own_app = bool(app) and app == workflow.app and not (workflow.is_overtaken or workflow.is_applied)
         is_in_clone = any(each.has_vm(object_id) for each in _clones(own, workflow))
         match verb:
-            case "vm.exec" if purpose is Purpose.DRILL:
-                # A drill compares the ports of its clone with those of the app.
-                return bool(app)
             case "vm.attach" | "vm.exec" | "vm.wake":
                 return purpose is not Purpose.EXPIRY and (is_own_app or is_in_clone)
             case "backup.create" | "backup.app":
