@@ -135,7 +135,8 @@ def _lost_port(turn: Turn, app: str, fetched: Fetched) -> str:
     statuses = port_statuses(clone)
     listening = {service_at(port) for port in statuses}
     exposing = {each.name for each in fetched.release.services if each.spec.expose and each.spec.job is None}
-    if not fetched.volumes or (exposing <= listening and all(map(works, statuses.values()))):
+    is_convincing = bool(listening) and exposing <= listening and all(map(works, statuses.values()))
+    if is_convincing or not fetched.volumes:
         return ""
     turn.report("note", app, "trying its present data, to see whether it then serves more")
     if _start(turn, app, fetched, None).result is not Result.HEALTHY:
