@@ -34,6 +34,7 @@ User = Annotated[str, typer.Option("--user", "-u", metavar="USER", help="Default
 Workdir = Annotated[str, typer.Option("--workdir", "-w", metavar="DIR", help="Default: the service's directory.")]
 NoTty = Annotated[bool, typer.Option("--no-tty", "--no-TTY", "-T", help="Allocate no terminal, even if this is one.")]
 Interactive = Annotated[bool, typer.Option("--interactive/--no-interactive", "-i", hidden=True)]
+Privileged = Annotated[bool, typer.Option("--privileged", hidden=True)]
 Tty = Annotated[bool, typer.Option("--tty/--without-tty", "-t", hidden=True)]
 
 
@@ -54,7 +55,7 @@ def run_beside_service(
     workdir: Workdir = "",
     interactive: Interactive = True,
     tty: Tty = True,
-    privileged: Annotated[bool, typer.Option("--privileged", hidden=True)] = False,
+    privileged: Privileged = False,
 ) -> int:
     """Run a command in a running service.
 
@@ -154,6 +155,7 @@ def run_one_off(
     yes: Yes = False,
     interactive: Interactive = True,
     tty: Tty = True,
+    privileged: Privileged = False,
 ) -> int:
     """Run a one-off command for a service.
 
@@ -183,6 +185,8 @@ def run_one_off(
     options = {"build": build, "pull": None if pull == "policy" else pull}
     if status := _prepare(project, service, options, no_deps=no_deps, yes=yes, timeout_s=wait_timeout or None):
         return status
+    if privileged:
+        _warn_of_capabilities(project, project.vm(service), "--privileged")
     with (
         _container_for(project, service, container) as vm,
         opened_guest(project.messages, vm) as guest,

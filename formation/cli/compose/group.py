@@ -26,10 +26,11 @@ from formation.core.errors import EXIT_INTERRUPTED, FormationError, UsageError
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would be done.")]
 _Ansi = Literal["auto", "always", "never"]
 _Progress = Literal["auto", "tty", "plain", "json", "quiet"]
+_BuildProgress = Literal[_Progress, "rawjson"]
 _BEFORE_THE_VERB = ("-f", "--file", "-p", "--project-name", "--profile", "--env-file", "--project-directory")
 # Every verb takes the flags that only change the display. Formation has no menu, and prints one line for a pull or a build.
 _DISPLAY_OPTIONS: dict[str, tuple[Any, Any]] = {
-    "display_progress": (Annotated[_Progress | None, typer.Option("--progress", hidden=True)], None),
+    "display_progress": (Annotated[_BuildProgress | None, typer.Option("--progress", hidden=True)], None),
     "display_ansi": (Annotated[_Ansi | None, typer.Option("--ansi", hidden=True)], None),
     "display_no_color": (Annotated[bool, typer.Option("--no-ansi", "--no-color", hidden=True)], False),
     "display_other": (Annotated[bool, typer.Option("--menu", "--quiet-pull", "--quiet-build", hidden=True)], False),
@@ -145,7 +146,9 @@ def verb(
     return register
 
 
-def _with_display(cli: Cli, progress: _Progress | None, ansi: _Ansi | None) -> Cli:
+def _with_display(cli: Cli, progress: _BuildProgress | None, ansi: _Ansi | None) -> Cli:
+    if progress == "rawjson":
+        progress = "json"
     if progress is not None:
         cli = replace(cli, progress="auto" if progress == "quiet" else progress, quiet=progress == "quiet")
     return replace(cli, color=ansi or cli.color)

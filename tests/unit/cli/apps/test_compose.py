@@ -237,7 +237,8 @@ async def test_a_one_off_has_its_own_container_which_disturbs_nothing(project, a
         for _ in range(6):
             await end((await compose("run -d web true")).strip())
         assert len(one_offs()) == 4
-        await compose("run -d web sleep 1d")
+        await compose("run -d --privileged web sleep 1d")
+        assert "--privileged has no effect" in me.errors
         await compose("down")
         assert (me.vms, await me.outcomes()) == ({}, ["applied", "removed"])
 

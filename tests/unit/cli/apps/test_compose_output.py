@@ -84,7 +84,7 @@ def test_config_leaves_out_the_steps_that_it_is_told_to(run, home, monkeypatch):
 @pytest.mark.parametrize(
     ("line", "is_short"),
     [
-        ("version --short=true", True),
+        ("version --short=true --progress rawjson", True),
         ("version --short --short=false", False),
         ("--dry-run=false version --short=1 --menu=false --progress plain --ansi never --no-color --quiet-pull", True),
         ("version --format --short=true", False),
