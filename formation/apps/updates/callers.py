@@ -21,6 +21,8 @@ from formation.core.model.guest_exec import AGENT, Program
 # See pack/guest/net/callers.c. A guest before version 0.5.0 fails on both.
 WATCH_PROGRAM = (AGENT, "router", "watch")
 CALLERS_PROGRAM = (AGENT, "router", "callers")
+# A guest's times are in whole seconds, so an age may be too high by this much.
+AGE_ERROR_MS_MAX = 1000
 
 
 def watch_callers(session: AppSession) -> None:
@@ -41,7 +43,8 @@ def started_offline(session: AppSession, *, changed: Collection[str], closed_ms:
             continue
         sample = take_sample(session, vm)
         has_called = known_callers is None or not known_callers.isdisjoint(sample.addresses)
-        is_young = sample.started_s is not None and (sample.now_s - sample.started_s) * 1000 <= now_ms() - closed_ms
+        age_ms_max = now_ms() - closed_ms + AGE_ERROR_MS_MAX
+        is_young = sample.started_s is not None and (sample.now_s - sample.started_s) * 1000 <= age_ms_max
         if has_called and (is_young or service_of(vm.spec) in changed):
             offline.add(service_of(vm.spec))
     return offline

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 
 from formation.apps.clones.ports import Statuses, is_http, port_statuses, service_at, worse_ports
@@ -85,7 +85,7 @@ class Checks:
         return finding
 
     def of_switch(self, session: AppSession, restart: Restart) -> Finding:
-        """Check the live app just after its changed services have started. The others may restart, to find them again.
+        """Check the live app just after its changed services have started. `restart` is as in `of_restart`.
 
         Raises:
           ServiceError: a service does not stay up.
@@ -93,18 +93,27 @@ class Checks:
         members = session.observe().members()
         unchecked = {service_of(vm.spec) for vm in members if vm.spec.health is None} & self.changed
         await_steady(session, services=unchecked, steady_s=APP_STABLE_S - SETTLE_S, watched=self.changed)
-        of_changed = replace(
-            self, before={port: each for port, each in self.before.items() if service_at(port) in self.changed}
-        )
-        if not (worse := of_changed._await_ports(session, _start_wait_s())):
-            of_others = replace(self, skipped=self.skipped | self.changed)
+        return self.of_restart(session, self.changed, restart)
+
+    def of_restart(self, session: AppSession, started: Set[str], restart: Restart) -> Finding:
+        """Check the live app after these services have started. Those that do not find them again are restarted.
+
+        Raises:
+          ServiceError: a service does not stay up.
+        """
+        of_started = replace(self, before={port: each for port, each in self.before.items() if service_at(port) in started})
+        worse = of_started._await_ports(session, _start_wait_s())
+        # One of them may be a proxy, which fails for as long as the service behind it lacks another one of them.
+        is_any_ready = bool(started - set(map(service_at, worse)))
+        if is_any_ready and self.changed.isdisjoint(crashed_services(session.observe())):
+            of_others = replace(self, skipped=self.skipped.union(started))
             if others := set(map(service_at, of_others._await_ports(session, RECONNECT_WAIT_S))):
                 restart(others)
-                worse = of_others._await_ports(session, _start_wait_s())
+                worse = self._await_ports(session, _start_wait_s())
         return self._of_rest(session, worse)
 
     def of_start_up(self, session: AppSession) -> Finding:
-        """Check the live app after some of its services have started once more."""
+        """Check the live app after all of its services have started."""
         return self._of_rest(session, self._await_ports(session, _start_wait_s()))
 
     def of_app(self, session: AppSession) -> Finding:

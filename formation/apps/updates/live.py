@@ -144,10 +144,16 @@ class LiveApp:
         observed = self._observe()
         target = whole_target(observed.releases[-1], observed, self.stopped)
         self._roll_out(dataclasses.replace(target, untouched=self.skipped, watched=self.changed), observed)
-        down = (
-            vm for vm in self._observe().members() if is_lasting(vm) and not (vm.is_up or vm.is_serving or vm.has_completed)
-        )
-        self.restart({service_of(vm.spec) for vm in down} - self.skipped - self.changed)
+        self.restart_fallen(self.changed)
+
+    def restart_fallen(self, started: Collection[str]) -> None:
+        """Restart each other service that has not survived without these. A changed one's crash would count against it."""
+        fallen = set()
+        for vm in filter(is_lasting, self._observe().members()):
+            is_down = not (vm.is_up or vm.is_serving or vm.has_completed)
+            if is_down or (vm.has_crashed and service_of(vm.spec) in self.changed):
+                fallen.add(service_of(vm.spec))
+        self.restart(fallen.difference(self.skipped, started))
 
     def restore(self) -> list[str]:
         """Stop the services and give the volumes their old data, unless they have it. Return the ids of the replaced disks.

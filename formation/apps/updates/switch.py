@@ -46,6 +46,8 @@ def back_up(context: UpdateContext) -> Finding:
     saving = context.attempt.saving
     stopping = None if saving is None else {*context.changed, *saving}
     live.stop(stopping)
+    # A service that ends without the stopped ones starts again during the backup.
+    watch_callers(context.session)
     homes, backup_ms = live.homes(), live.back_up(stopping)
     states = state_folders(context.session.api, context.session.owner, [vm.spec for vm in observed.members()])
     result = replace(
@@ -55,7 +57,6 @@ def back_up(context: UpdateContext) -> Finding:
         has_other_data=has_other_data(context.release(), observed, states),
     )
     context.note(homes=homes, result=result)
-    watch_callers(context.session)
     live.record(services)
     return PASSED
 
@@ -111,14 +112,16 @@ def reconnect(context: UpdateContext) -> Finding:
     """Give the app its network, and another start to the services that have missed it. Clients still wait."""
     session, live = context.session, context.live
     _allow_egress(context)
-    if not (offline := started_offline(session, changed=context.changed, closed_ms=context.attempt.closed_ms)):
+    offline = started_offline(session, changed=context.changed, closed_ms=context.attempt.closed_ms) - live.skipped
+    if not offline:
         return PASSED
     context.turn.report("note", "", f"starting {', '.join(sorted(offline))} again, now with the network")
     try:
-        live.restart(offline - context.checks.skipped)
+        live.restart(offline)
+        live.restart_fallen(offline)
+        return context.sealed_checks.of_restart(session, offline, live.restart)
     except ServiceError as exc:
         return finding_of(judge_error(session, exc))
-    return context.sealed_checks.of_start_up(session)
 
 
 def resume(context: UpdateContext) -> Finding:

@@ -47,6 +47,10 @@ class Registry:
         """The good images that exit all the same."""
         self.calling, self._callers = set(), None
         """The services that try to reach the outside as they start."""
+        self.connected = {}
+        """Service -> the one to which it connects only as it starts. It responds with status 500 after that has restarted."""
+        self.proxied = {}
+        """Service -> the one whose responses it passes on."""
         self.gates = {}
         """The gate at each service's last start."""
         self._images, self._note_boot, self._probe = {}, world.checks.note_boot, http.run_program
@@ -114,8 +118,13 @@ class Registry:
             model.env["DEFECT"] = "exits"
         if not model.clone:
             self.gates[model.service] = process.vm.gate
-            if model.service in self.calling and self._callers is not None:
-                self._callers.add(model.address)
+            if model.service in self.calling:
+                self.note_call(model)
+
+    def note_call(self, model):
+        """A guest tries to reach the outside."""
+        if self._callers is not None:
+            self._callers.add(model.address)
 
     def _watch(self, _api, _vm_id, program, **_):
         """An app VM notes who tries to reach the outside."""
@@ -124,9 +133,15 @@ class Registry:
         return Finished(status=int(has_failed), output=" ".join(noted or ()).encode(), errors=b"")
 
     def _respond(self, api, vm_id, program, **options):
-        if self._kinds.get(self._images.get(vm_id)) == "mute":
+        is_cut_off = any(self._is_cut_off(each.model.service) for each in self._world.processes() if each.vm_id == vm_id)
+        if is_cut_off or self._kinds.get(self._images.get(vm_id)) == "mute":
             return Finished(status=1, output=b"port 80: HTTP/1.1 500 Oops\n", errors=b"")
         return self._probe(api, vm_id, program, **options)
+
+    def _is_cut_off(self, service):
+        service = self.proxied.get(service, service)
+        order = {name: number for number, (name, *_) in enumerate(self.boots)}
+        return order.get(self.connected.get(service), -1) > order.get(service, -1)
 
     def _run_check(self, _session, vm, _arguments):
         rows = {row for each in self._world.processes() if each.vm_id == vm.record.vm_id for row in each.rows}
