@@ -53,6 +53,8 @@ class Checks:
     """The services that must not crash."""
     skipped: frozenset[str] = frozenset()
     """The services that did not work before either."""
+    lasting: frozenset[str] = frozenset()
+    """The services that must not end with status 0, because they ran before."""
     reconfigured: frozenset[str] = frozenset()
     """The services whose ports the owner may have moved."""
 
@@ -70,6 +72,7 @@ class Checks:
             return _failure(clone, worse[served[0]])
         if (finding := self.of_command(clone)) != PASSED:
             return finding
+        worse |= self._ended(clone)
         if unused := unused_data(clone, self.witnesses):
             hint = "read the image's release notes, adapt your file, and try that: formation up --pull always --rehearse"
             finding = replace(_failure(clone, min(unused.values())), hint=hint)
@@ -123,7 +126,13 @@ class Checks:
     def _of_rest(self, session: AppSession, worse: Mapping[str, str]) -> Finding:
         for error in failing_services(session, skipped=self.skipped, watched=self.changed).values():
             return finding_of(judge_error(session, error))
+        worse = self._ended(session) or worse
         return _failure(session, min(worse.values())) if worse else self.of_command(session)
+
+    def _ended(self, session: AppSession) -> dict[str, str]:
+        """Return the shortfalls of the `lasting` services that have ended without an error, which a deployment accepts."""
+        ended = self.lasting.intersection(service_of(vm.spec) for vm in session.observe().members() if vm.has_completed)
+        return {end_of(service): f"service {service} has ended with status 0, and ran before" for service in ended}
 
     def describe(self, services: Sequence[ServiceRelease], *, mounts: Collection[str]) -> str:
         """Say what a version that has passed was checked for. `mounts` has those that it was seen to use."""
@@ -182,6 +191,11 @@ class Checks:
             return PASSED
         ending = f"took more than {format_duration(COMMAND_TIMEOUT_S)}" if status is None else f"ended with status {status}"
         return _failure(session, f"the check in {service} {ending}", details=output.decode(errors="replace").strip())
+
+
+def end_of(service: str) -> str:
+    """Return the key of the shortfall that a service has ended with status 0."""
+    return f"{service}:end"
 
 
 def finding_of(verdict: Verdict) -> Finding:

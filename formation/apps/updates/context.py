@@ -14,7 +14,7 @@ from formation.apps.engine.progress import Reporter
 from formation.apps.engine.records import get_workflow
 from formation.apps.engine.session import AppSession
 from formation.apps.engine.turn import ClaimedTurn
-from formation.apps.updates.checks import Checks
+from formation.apps.updates.checks import Checks, end_of
 from formation.apps.updates.live import LiveApp
 from formation.apps.updates.readiness import stopped_services
 from formation.apps.updates.tags import MovedTag, TagWatch
@@ -106,6 +106,7 @@ class UpdateContext:
             changed=self.changed,
             ailing=frozenset(attempt.ailing),
             skipped=self.checks.skipped,
+            running=frozenset(attempt.running),
             timeout_s=self.timeout_s,
         )
 
@@ -126,7 +127,16 @@ class UpdateContext:
         attempt = self.attempt
         before = {port: each for port, each in attempt.statuses.items() if port not in attempt.excused or is_http(each)}
         skipped = frozenset(attempt.ailing) - self.changed - {self.watch.policy.check_service}
-        return Checks(policy=self.watch.policy, report=self.turn.report, before=before, changed=self.changed, skipped=skipped)
+        return Checks(
+            policy=self.watch.policy,
+            report=self.turn.report,
+            before=before,
+            changed=self.changed,
+            skipped=skipped,
+            lasting=frozenset(
+                each for each in self.changed.intersection(attempt.running) if end_of(each) not in attempt.excused
+            ),
+        )
 
     @property
     def sealed_checks(self) -> Checks:

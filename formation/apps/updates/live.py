@@ -58,6 +58,8 @@ class LiveApp:
     """The services that did not work before."""
     skipped: frozenset[str]
     """Those of them that need not work afterwards either."""
+    running: frozenset[str]
+    """The services that ran before. Any other one may have done its work."""
     timeout_s: float | None
 
     def is_gated(self) -> bool:
@@ -150,7 +152,8 @@ class LiveApp:
         """Restart each other service that has not survived without these. A changed one's crash would count against it."""
         fallen = set()
         for vm in filter(is_lasting, self._observe().members()):
-            is_down = not (vm.is_up or vm.is_serving or vm.has_completed)
+            is_done = vm.has_completed and service_of(vm.spec) not in self.running
+            is_down = not (vm.is_up or vm.is_serving or is_done)
             if is_down or (vm.has_crashed and service_of(vm.spec) in self.changed):
                 fallen.add(service_of(vm.spec))
         self.restart(fallen.difference(self.skipped, started))

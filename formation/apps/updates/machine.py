@@ -47,7 +47,7 @@ class Finding:
     details: str = ""
     """A guest's output. It may contain secrets, so it is never stored."""
     shortfalls: Mapping[str, str] = field(default_factory=dict)
-    """If the failure may come from the seal alone: its ports, its mounts or `CRASH`, each with a sentence."""
+    """If the failure may come from the seal alone: its ports, its mounts, its ends or `CRASH`, each with a sentence."""
     is_early: bool = False
     """A clone's services have not even started."""
 

@@ -19,7 +19,7 @@ from formation.apps.updates.comparison import Comparison
 from formation.apps.updates.context import UpdateContext
 from formation.apps.updates.data_use import find_witnesses, mounts_without_open_files, saving_at_stop
 from formation.apps.updates.machine import CRASH, OVERTAKEN, PASSED, Finding, Signal
-from formation.apps.updates.readiness import check_ready, running_jobs, stopped_services, whole_target
+from formation.apps.updates.readiness import check_ready, running_jobs, running_services, stopped_services, whole_target
 from formation.apps.updates.rehearsal import spare_machines
 from formation.client.intents import now_ms
 from formation.core.app import AppRelease
@@ -48,12 +48,15 @@ def inspect(context: UpdateContext) -> Finding:
     if ailing and has_failed_before and not context.watch.asked:
         return Finding(Signal.FAILED, "it has a problem already, which the new images do not fix")
     check_ready(observed := session.observe(), changed=context.changed, ailing=ailing)
-    # A port that was open at only one of the inspections may be a temporary one.
-    earlier = context.attempt.statuses if context.attempt.stage is Stage.PREPARE else None
+    # A port or a service that was there at only one of the inspections may be a temporary one.
+    earlier, running = None, running_services(observed)
+    if context.attempt.stage is Stage.PREPARE:
+        earlier, running = context.attempt.statuses, running.intersection(context.attempt.running)
     context.note(
         statuses=port_statuses(session, like=earlier, skipped=ailing),
         stopped=tuple(sorted(stopped_services(observed))),
         ailing=tuple(sorted(ailing)),
+        running=tuple(sorted(running)),
     )
     return PASSED
 

@@ -25,6 +25,11 @@ def stopped_services(observed: Observed) -> frozenset[str]:
     return frozenset(service_of(vm.spec) for vm in members) - {service_of(vm.spec) for vm in running}
 
 
+def running_services(observed: Observed) -> frozenset[str]:
+    """Return the services that run, and are no jobs."""
+    return frozenset(service_of(vm.spec) for vm in observed.members() if vm.is_up and vm.spec.job is None)
+
+
 def whole_target(release: AppRelease, observed: Observed, stopped: Collection[str]) -> Target:
     """Return a release's target. Unlike in a rollback, a job runs if it has another image."""
     target = target_of_release(release, observed)

@@ -26,7 +26,7 @@ from formation.apps.updates.checks import Checks
 from formation.apps.updates.comparison import Comparison
 from formation.apps.updates.data_use import find_witnesses
 from formation.apps.updates.machine import CRASH, PASSED, Finding, Signal
-from formation.apps.updates.readiness import stopped_services, whole_target
+from formation.apps.updates.readiness import running_services, stopped_services, whole_target
 from formation.client.intents import claim_node
 from formation.client.polling import poll
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError
@@ -124,6 +124,7 @@ class Rehearsal:
             before=port_statuses(self._session),
             witnesses=find_witnesses(self._session, changed),
             changed=frozenset(changed),
+            lasting=running_services(observed).intersection(changed - reconfigured),
             reconfigured=frozenset(reconfigured),
         )
 

@@ -109,6 +109,8 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The ports of the live app before the update, with their HTTP statuses."""
     ailing: tuple[str, ...] = ()
     """The services that did not work before the update."""
+    running: tuple[str, ...] = ()
+    """The services that ran before the update, and so must not end with status 0 either."""
     shortfalls: dict[str, str] = {}
     """As in the finding of the last rehearsal."""
     has_failed_early: bool = False

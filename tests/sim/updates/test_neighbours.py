@@ -1,16 +1,21 @@
 """Updates of apps whose services need each other, share something, or have habits that look like failures."""
 
+from functools import partial
+
 import pytest
 import trio
 
 from formation.apps.clones import ports
 from formation.apps.updates.live import LiveApp
+from formation.core.model.workload.clone import rehearsal_name
+from tests.sim.nodes.plan import APP
 from tests.sim.updates.scene import DB, DB_TAG, WEB, WEB_TAG, play
 from tests.sim.updates.test_evidence import NO_CHECK, live_starts, service
 
 pytestmark = pytest.mark.slow
 deep = pytest.mark.deep("faults")
 PROXY_TAG = "example.org/proxy"
+WORKER = service("worker", PORT="none") | {"restart": "no"}
 
 
 def with_variables(definition, **environment):
@@ -151,3 +156,59 @@ def test_a_port_that_changes_with_each_start_is_no_reason_to_reject_a_version():
         assert (result.ending, result.cause, len(numbers) > 2) == ("updated", "", True)
 
     play(story)
+
+
+def end_quietly(scene, name):
+    for process in scene.world.processes(name):
+        process.model.exit_status = 0
+        process.tell("exited 0")
+
+
+@deep
+def test_a_worker_that_ends_with_status_0_without_its_database_is_started_again():
+    async def story(scene):
+        await scene.turn_on(**NO_CHECK)
+        await scene.registry.move({DB_TAG: "good"})
+        await scene.until(lambda: not scene.world.processes("db"))
+        end_quietly(scene, "worker")
+        assert ((await scene.result()).ending, live_starts(scene).count("worker")) == ("updated", 2)
+
+    play(story, services={"worker": WORKER})
+
+
+@deep
+def test_an_init_service_that_has_ended_with_status_0_stays_so():
+    async def story(scene):
+        end_quietly(scene, "worker")
+        await trio.sleep(10)
+        assert ((await update(scene, DB_TAG)).ending, live_starts(scene)) == ("updated", ["db"])
+
+    play(story, services={"worker": WORKER})
+
+
+@deep
+@pytest.mark.parametrize(
+    ("name", "start_count", "ending"),
+    [
+        (f"{rehearsal_name(APP)}/worker", 1, "rejected"),
+        (f"{rehearsal_name(APP)}/worker", 2, "updated"),
+        ("worker", 1, "undone"),
+    ],
+    ids=["in-a-clone", "in-each-clone", "in-the-live-app"],
+)
+def test_a_new_worker_must_not_end_with_status_0_unless_the_present_one_does(name, start_count, ending):
+    async def story(scene):
+        def has_started(count):
+            return [each for each, *_ in scene.registry.boots].count(name) == count
+
+        await scene.turn_on(**NO_CHECK)
+        del scene.registry.boots[:]
+        await scene.registry.move({WORKER["image"]: "good"})
+        for count in range(1, start_count + 1):
+            await scene.until(partial(has_started, count))
+            await trio.sleep(2)
+            end_quietly(scene, name)
+        result = await scene.result()
+        assert (result.ending, "has ended with status 0" in result.cause) == (ending, ending != "updated")
+
+    play(story, services={"worker": WORKER})
