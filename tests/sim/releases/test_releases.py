@@ -28,6 +28,11 @@ def test_the_checks_hold(seed):
     check(draw_case(seed))
 
 
+@pytest.mark.xfail(strict=True, reason="a restore that loses the only machine with its backup does not go back to the old data")
+def test_a_restore_survives_the_loss_of_its_target():
+    check(draw_case(79111))
+
+
 @pytest.mark.parametrize(
     "name", sweep(STEPS, full=("release-own-4", "bad_release-shared-7", "restore-shared-11", "down-own-4"))
 )
