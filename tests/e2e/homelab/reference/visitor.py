@@ -94,5 +94,6 @@ class Writer:
             try:
                 self.write(name)
             except httpx.HTTPError as exc:
-                self.failures.append(f"{time.strftime('%X')} {exc!r}")
+                answer = exc.response.text if isinstance(exc, httpx.HTTPStatusError) else ""
+                self.failures.append(f"{time.strftime('%X')} after {time.monotonic() - started_s:.1f} s: {exc!r} {answer}")
             self.longest_s = max(self.longest_s, time.monotonic() - started_s)
