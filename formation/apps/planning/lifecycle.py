@@ -65,15 +65,23 @@ def plan_stop(observed: Observed, services: Collection[str]) -> Plan:
     return Plan(services=tuple(plans))
 
 
-def plan_start(observed: Observed, services: Collection[str], *, is_restart: bool = False, must_run: bool = False) -> Plan:
+def plan_start(
+    observed: Observed,
+    services: Collection[str],
+    *,
+    is_restart: bool = False,
+    must_run: bool = False,
+    left_off: Collection[str] = (),
+) -> Plan:
     """Plan to start or restart services. Their dependencies are started first, because a node would wait for those.
 
     A named service that has finished runs again. A dependency that has finished does not.
 
     Args:
       must_run: a service that does not stay up is an error. Otherwise it is one only if another cannot boot without it.
+      left_off: the dependencies that are not started. A node waits only briefly for those, unless it is a first boot.
     """
-    needs = dependencies_of(observed)
+    needs = {name: each.difference(left_off) for name, each in dependencies_of(observed).items()}
     wanted = reachable(services, needs)
     plans = []
     releases = []

@@ -106,7 +106,7 @@ class LiveApp:
     def restart(self, services: Collection[str]) -> None:
         """Start these services again, and wait for them."""
         if services:
-            self._apply(plan_start(self._observe(), services, is_restart=True, must_run=True))
+            self._apply(plan_start(self._observe(), services, is_restart=True, must_run=True, left_off=self.stopped))
 
     def back_up(self, stopped: Collection[str] | None) -> int:
         """Save the volumes at one moment after `stop`, and return the time that selects this backup; 0: none."""

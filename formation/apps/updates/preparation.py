@@ -19,7 +19,14 @@ from formation.apps.updates.comparison import Comparison
 from formation.apps.updates.context import UpdateContext
 from formation.apps.updates.data_use import find_witnesses, mounts_without_open_files, saving_at_stop
 from formation.apps.updates.machine import CRASH, OVERTAKEN, PASSED, Finding, Signal
-from formation.apps.updates.readiness import check_ready, running_jobs, running_services, stopped_services, whole_target
+from formation.apps.updates.readiness import (
+    check_ready,
+    running_jobs,
+    running_services,
+    stopped_services,
+    whole_target,
+    without_idle_dependencies,
+)
 from formation.apps.updates.rehearsal import spare_machines
 from formation.client.intents import now_ms
 from formation.core.app import AppRelease
@@ -109,7 +116,9 @@ def prepare(context: UpdateContext) -> Finding | Postponed:
 
 
 def _clone_target(context: UpdateContext, release: AppRelease) -> Target:
-    return whole_target(release, context.session.observe(), {*context.attempt.stopped, *context.checks.skipped})
+    broken = context.checks.skipped
+    target = whole_target(release, context.session.observe(), {*context.attempt.stopped, *broken})
+    return without_idle_dependencies(target, broken=broken)
 
 
 def _comparison(context: UpdateContext) -> Comparison:

@@ -5,15 +5,18 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Sequence
 
+from msgspec.structs import replace
+
 from formation.apps.backups.partial import partial_target, replaced_part
 from formation.apps.backups.releases import services_of, volumes_of
-from formation.apps.planning.observed import Observed, has_failed, service_of
+from formation.apps.planning.observed import Observed, has_failed, service_of, target_of
 from formation.apps.planning.origins import describe_loss
 from formation.apps.planning.planner import plan_release, plan_removal
 from formation.apps.planning.steps import Action, Target
 from formation.apps.planning.targets import target_of_release
-from formation.core.app import AppRelease, Outcome, ServiceRelease
+from formation.core.app import AppRelease, Outcome, ServiceRelease, is_auxiliary
 from formation.core.errors import ConflictError
+from formation.core.model.workload.member import Condition, Dependency
 from formation.core.spec import Desired
 from formation.core.spec.mirrors import writes_outside
 
@@ -34,6 +37,28 @@ def whole_target(release: AppRelease, observed: Observed, stopped: Collection[st
     """Return a release's target. Unlike in a rollback, a job runs if it has another image."""
     target = target_of_release(release, observed)
     return dataclasses.replace(target, untouched=frozenset(), succeeded=frozenset(), stopped=frozenset(stopped))
+
+
+def without_idle_dependencies(target: Target, *, broken: Collection[str] = ()) -> Target:
+    """Return a target for a clone, in which nothing waits for a stopped service that the live app would go on without.
+
+    Each boot in a clone is a first one, which waits for its dependencies without a limit.
+
+    Args:
+      broken: those that are stopped only in the clone. In the live app they start, but do not become healthy.
+    """
+    idle = {target_of(each.spec): each.name for each in target.services if each.name in target.stopped}
+    auxiliary = {each.spec.name for each in target.services if is_auxiliary(each.spec)}
+
+    def is_awaited(dependency: Dependency) -> bool:
+        if dependency.name not in idle or dependency.name in auxiliary:
+            return True
+        return idle[dependency.name] in broken and dependency.is_required and dependency.condition is not Condition.STARTED
+
+    def reduced(service: ServiceRelease) -> ServiceRelease:
+        return replace(service, spec=replace(service.spec, depends_on=tuple(filter(is_awaited, service.spec.depends_on))))
+
+    return dataclasses.replace(target, services=tuple(map(reduced, target.services)))
 
 
 def check_ready(observed: Observed, *, changed: Collection[str], ailing: Collection[str]) -> None:

@@ -26,7 +26,7 @@ from formation.apps.updates.checks import Checks
 from formation.apps.updates.comparison import Comparison
 from formation.apps.updates.data_use import find_witnesses
 from formation.apps.updates.machine import CRASH, PASSED, Finding, Signal
-from formation.apps.updates.readiness import running_services, stopped_services, whole_target
+from formation.apps.updates.readiness import running_services, stopped_services, whole_target, without_idle_dependencies
 from formation.client.intents import claim_node
 from formation.client.polling import poll
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError
@@ -131,6 +131,7 @@ class Rehearsal:
     def _start(self, target: Target) -> Verdict:
         report, nodes = Reporter(self._on_progress), spare_machines(self._session, self._own_nodes())
         timeout_s = self._timeout_s or self._policy.start_timeout_s or None
+        target = without_idle_dependencies(target)
         verdict = try_clone_from_client(self._session, report, self._clone.name, target, nodes=nodes, timeout_s=timeout_s)
         self._renew()
         return verdict

@@ -1,0 +1,73 @@
+"""Updates of apps in which a service is stopped or broken."""
+
+import pytest
+import trio
+
+from formation.core.spec import Desired
+from tests.sim.nodes.plan import APP
+from tests.sim.updates.scene import WEB, WEB_TAG, play
+from tests.sim.updates.test_evidence import NO_CHECK, live_starts, service
+
+pytestmark = pytest.mark.slow
+deep = pytest.mark.deep("faults")
+CACHE = service("cache") | {"healthcheck": {"test": ["CMD", "check-health"], "interval": "2s"}}
+
+
+def needing_cache(condition):
+    return {"cache": CACHE, "web": WEB | {"depends_on": {"cache": {"condition": condition}}}}
+
+
+@pytest.mark.parametrize(
+    ("vm", "condition", "kind", "ending"),
+    [
+        ("shared", "service_healthy", "good", "updated"),
+        pytest.param("own", "service_started", "good", "updated", marks=deep),
+        pytest.param("shared", "service_started", "bad-live", "undone", marks=deep),
+        pytest.param("own", "service_healthy", "bad-live", "undone", marks=deep),
+    ],
+)
+def test_a_stopped_dependency_holds_up_no_update_and_stays_off(vm, condition, kind, ending):
+    async def story(scene):
+        await scene.do(lambda apps: apps.stop(APP, ["cache"]))
+        scene.registry.calling.add("web")
+        await scene.turn_on(**NO_CHECK)
+        del scene.registry.boots[:]
+        await scene.registry.move({WEB_TAG: kind})
+        assert (await scene.result()).ending == ending
+        (cache,) = await scene.do(lambda apps: apps._session(APP).observe().members("cache"))
+        assert (cache.spec.desired, "cache" in live_starts(scene)) == (Desired.STOPPED, False)
+        await scene.check_data()
+
+    play(story, vm=vm, services=needing_cache(condition))
+
+
+@deep
+@pytest.mark.parametrize(
+    "condition",
+    [
+        "service_started",
+        pytest.param(
+            "service_healthy",
+            marks=pytest.mark.xfail(
+                strict=True, reason="a node would delay the new version's boot for minutes, behind the gate"
+            ),
+        ),
+    ],
+)
+def test_a_dependency_in_a_crash_loop_holds_up_no_update(condition):
+    async def story(scene):
+        def boot(process, **options):
+            note_boot(process, **options)
+            if process.model.env["SERVICE"] == "cache":
+                process.model.env["DEFECT"] = "exits"
+
+        note_boot = scene.world.checks.note_boot
+        scene.patch.setattr(scene.world.checks, "note_boot", boot)
+        scene.world.processes("cache")[0].model.env["DEFECT"] = "exits"
+        await trio.sleep(20)
+        await scene.turn_on(**NO_CHECK)
+        await scene.registry.move({WEB_TAG: "good"})
+        result = await scene.result()
+        assert (result.ending, result.cause) == ("updated", "")
+
+    play(story, services=needing_cache(condition))
