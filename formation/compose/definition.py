@@ -230,6 +230,8 @@ class AppDefinition:
     project_names: ProjectNames | None = None
     inactive_services: tuple[str, ...] = ()
     """Services that a profile or a selection leaves out. Their VMs, if any, stay as they are."""
+    services_without_replicas: tuple[str, ...] = ()
+    """Active services with `replicas: 0`. They are not among `services`, and lose their VMs even in a selection."""
     warnings: tuple[Finding, ...] = ()
     has_name_from_file: bool = False
     """The files give the name, and the caller has not selected another with a flag or a variable."""

@@ -56,7 +56,7 @@ def plan_files(
 
 def _check_is_deployable(session: AppSession, app: AppDefinition) -> None:
     """Raise if the app has no services, or a node is too old for apps."""
-    if not (app.services or app.inactive_services):
+    if not (app.services or app.inactive_services or app.services_without_replicas):
         raise UsageError(f"{app.name} has only an updater, so there is nothing to deploy", hint="formation app updates --help")
     if old := nodes_without_trials(session.nodes()):
         raise ConflictError(f"apps need version 0.2.0 on every node, but {', '.join(old)} has an older one", hint="upgrade it")

@@ -29,6 +29,7 @@ from formation.core.spec.mirrors import with_mirror
 def with_orphans_untouched(app: AppDefinition, observed: Observed) -> AppDefinition:
     """Treat the services that have left the file as inactive. Their successors may be outside a selection of services."""
     orphans = {service_of(vm.spec) for vm in observed.members()} - {service.name for service in app.services}
+    orphans -= set(app.services_without_replicas)
     return dataclasses.replace(app, inactive_services=tuple(sorted({*app.inactive_services, *orphans})))
 
 

@@ -20,6 +20,7 @@ from formation.cli.compose.group import verb
 from formation.cli.compose.lifecycle import WaitTimeout
 from formation.cli.compose.orphans import removes_orphans, settle_orphans
 from formation.cli.compose.project import Index, Project, Service
+from formation.cli.compose.scaling import present_counts, scaled_definition, stated_count
 from formation.cli.compose.states import has_ended, state_of
 from formation.cli.framework.command import Yes
 from formation.client.vms.condition import is_one_off
@@ -256,10 +257,13 @@ def _warn_of_capabilities(project: Project, vm: ShownVm, flag: str) -> None:
 def _prepare(
     project: Project, service: str, options: dict[str, Any], *, no_deps: bool, yes: bool, timeout_s: float | None
 ) -> int:
-    """Start a service's dependencies, and bring its VM up to date without starting it."""
-    app = project.definition([service])
+    """Start a service's dependencies, and bring its VM up to date without starting it. No service is scaled."""
+    model = project.model([service])
+    # A service without replicas is there only for `run`, which needs a container to copy.
+    counts = {service: 1} if stated_count(model, service) == 0 else {}
+    app = scaled_definition(project, model, [service], counts | present_counts(project, model))
     if no_deps:
-        app = app.without(set(project.model([service]).section("services")) - {service})
+        app = app.without(set(model.section("services")) - {service})
     if all(map(has_ended, project.vms([service]))):
         plan = project.apps.plan(app, stopped=[service], **options)
     else:

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import json
-import tempfile
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
@@ -19,10 +16,11 @@ from formation.cli.compose.lifecycle import StopTimeout, WaitTimeout, stop_timeo
 from formation.cli.compose.logs import NoPrefix
 from formation.cli.compose.orphans import RemoveOrphans, removes_orphans, settle_orphans
 from formation.cli.compose.project import Project, Services
+from formation.cli.compose.scaling import parse_counts, present_counts, scaled_definition, stated_count
 from formation.cli.compose.states import has_ended, is_auxiliary
 from formation.cli.framework.command import Yes, inherit_options
 from formation.client.vms.condition import service_of
-from formation.core.errors import NotFoundError, UsageError
+from formation.core.errors import ConflictError, NotFoundError, UsageError
 
 if TYPE_CHECKING:
     from formation.apps.deploy.proposal import AppPlan
@@ -184,6 +182,10 @@ def scale_services(
     The number lasts until the next up.
     """
     services = [text.partition("=")[0] for text in counts]
+    model = project.model(services)
+    # Their dependencies may have been scaled too.
+    kept = {name: count for name, count in present_counts(project, model).items() if count != stated_count(model, name)}
+    counts = [*(f"{name}={count}" for name, count in kept.items() if name not in services), *counts]
     return bring_up(project, services, detach=True, scale=counts, no_deps=no_deps, yes=yes)
 
 
@@ -199,7 +201,8 @@ def _plan(project: Project, model: Model, request: _Request, *, is_attached: boo
         raise UsageError("--all-resources is not supported for a deployment", hint=hint)
     _refuse_both(request.build and request.no_build, "--build", "--no-build")
     _refuse_both(request.no_recreate and (request.force_recreate or request.recreates_deps), "--no-recreate", "recreation")
-    app, vms, declared = _definition(project, model, request), project.vms(), model.section("services")
+    counts = parse_counts(model, request.scale)
+    app, vms, declared = _definition(project, model, request, counts), project.vms(), model.section("services")
     existing, running = set(map(service_of, vms)), {service_of(vm) for vm in vms if not has_ended(vm)}
     orphans = {service_of(vm) for vm in vms if not is_auxiliary(vm)} - {*declared, *model.inactive_services}
     removes = removes_orphans(model, flag=request.remove_orphans)
@@ -207,8 +210,11 @@ def _plan(project: Project, model: Model, request: _Request, *, is_attached: boo
     named = request.services or [each.name for each in app.services if each.name in declared]
     wanted = [each.name for each in app.services if each.name in declared and (each.name in named or not request.no_deps)]
     if request.no_deps and request.services:
-        app = without_dependencies(project.cli, app, {*declared} - {*wanted})
-    app = app.without({*(() if removes else orphans), *(existing if request.no_recreate else ())})
+        app = without_dependencies(project.cli, app, {*declared} - {*named})
+    kept = existing - counts.keys() if request.no_recreate else set()
+    if request.no_recreate and (scaled := [name for name in existing - kept if counts[name]]):
+        _check_is_unchanged(project, model, request, scaled)
+    app = app.without({*(() if removes else orphans), *kept})
     # A service that ends while it is being deployed would fail the release, so these start afterwards.
     stopped = wanted if request.no_start else [name for name in wanted if request.aborts and name not in running]
     plan = project.apps.plan(
@@ -227,34 +233,31 @@ def _plan(project: Project, model: Model, request: _Request, *, is_attached: boo
     idle = {each.name for each in plan.plan.services if not each.steps}
     needed = {name for node in declared.values() for name in node.value_at("depends_on", default={})}
     again = [name for name in named if name in idle - running and (request.services or (is_attached and name not in needed))]
-    resting = existing.intersection(wanted) - running if request.no_recreate else ()
+    resting = kept.intersection(wanted) - running
     later = [] if request.no_start else [*stopped, *again, *resting]
     return replace(plan, command=_command(project, request)), later
 
 
-def _definition(project: Project, model: Model, request: _Request) -> AppDefinition:
-    """Load the app, with the flags that change a service as one more Compose file."""
-    overrides: dict[str, dict[str, Any]] = {}
-    for text in request.scale:
-        name, _, count = text.partition("=")
-        if not (count.isascii() and count.isdecimal() and len(count) < 10):
-            raise UsageError(f"--scale {text[:80]!r} is not SERVICE=COUNT", hint="write --scale worker=3")
-        if name not in model.section("services"):
-            raise NotFoundError(f"no such service: {name[:80]}", hint="formation compose config --services")
-        overrides[name] = {"scale": int(count), "deploy": {"replicas": int(count)}}
-        if model.section("services")[name].get("x-formation", "replicas"):
-            overrides[name]["x-formation"] = {"replicas": int(count)}
+def _check_is_unchanged(project: Project, model: Model, request: _Request, scaled: Collection[str]) -> None:
+    """All replicas have one definition, so new ones cannot get another than those that `--no-recreate` protects."""
+    quiet = replace(project, cli=replace(project.cli, quiet=True))
+    app = _definition(quiet, model, request, present_counts(project, model))
+    plan = project.apps.plan(app.without({each.name for each in app.services} - {*scaled}))
+    for each in plan.plan.services:
+        if each.name in scaled and each.action.is_update:
+            changes = ", ".join(each.changes) or "image"
+            message = f"{each.name} cannot be scaled with --no-recreate, because it has changed ({changes})"
+            raise ConflictError(message, hint="omit --no-recreate; replicas are updated one at a time")
+
+
+def _definition(project: Project, model: Model, request: _Request, counts: Mapping[str, int]) -> AppDefinition:
+    """Load the app, with the flags that change a service."""
+    settings = {}
     for name, node in model.section("services").items() if request.aborts else ():
         # Otherwise a service that fails would run again before this command has seen its end.
         if not (node.get("restart") or node.get("deploy", "restart_policy")):
-            overrides.setdefault(name, {})["restart"] = "no"
-    if not overrides:
-        app = project.definition(request.services)
-    else:
-        with tempfile.TemporaryDirectory() as directory:
-            (path := Path(directory, "flags.yaml")).write_text(json.dumps({"services": overrides}))
-            with_flags = replace(project, source=replace(project.source, files=(*model.files, path), directory=model.directory))
-            app = with_flags.definition(request.services)
+            settings[name] = {"restart": "no"}
+    app = scaled_definition(project, model, request.services, counts, settings)
     if request.no_build:
         app = replace(app, services=tuple(replace(each, build=None) if each.image else each for each in app.services))
     return app

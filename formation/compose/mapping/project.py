@@ -64,20 +64,20 @@ def map_project(project: Project, history: History) -> AppDefinition:
     app = names.app_label(project.name)
     defaults = read_options(project.model.get(EXTENSION), TOP_LEVEL_OPTIONS, EXTENSION, findings)
     drafts = _drafts(project, project.section("services"), defaults, findings)
-    for name in [name for name, draft in drafts.items() if lifecycle.replica_range(draft) == (0, 0)]:
-        draft = drafts.pop(name)
+    without_replicas = [drafts.pop(name) for name, draft in list(drafts.items()) if lifecycle.replica_range(draft) == (0, 0)]
+    for draft in without_replicas:
         draft.warn(draft.node, "it has no replicas, so it gets no VM and loses any that it has; its volumes are kept")
     if (left_out := leave_out_updaters(drafts)) and not drafts:
         findings.raise_errors()
         return AppDefinition(name=app, directory=project.directory, services=(), warnings=tuple(findings.warnings))
-    if not 0 < len(drafts) <= SERVICE_COUNT_MAX:
+    if not (drafts or without_replicas) or len(drafts) > SERVICE_COUNT_MAX:
         hint = "enable one with --profile" if not drafts and project.inactive_services else ""
         message = f"an app needs 1 to {SERVICE_COUNT_MAX} active services, and this has {len(drafts)}"
         raise findings.fatal(project.model.entries["services"].location, message, hint)
     storage = Storage(project, findings, history)
     left_out += leave_out_updaters(_drafts(project, project.inactive_services, defaults, Findings()))
-    everyone = _with_unselected(drafts, defaults, history)
-    server = file_server.server_draft(next(iter(drafts.values())), defaults)
+    everyone = _with_unselected(project, drafts, defaults, history)
+    server = file_server.server_draft([*drafts.values(), *without_replicas][0], defaults)
     app_vm = _group(storage, everyone, server, defaults, history)
     served = _define_server(server, list(everyone.values()), active_count=len(drafts))
     networks: dict[str, bool] = {}
@@ -125,6 +125,7 @@ def map_project(project: Project, history: History) -> AppDefinition:
         docker_networks=docker_networks,
         project_names=project_names(project, storage.uses.volumes.values(), left_out=tuple(sorted(left_out))),
         inactive_services=inactive,
+        services_without_replicas=tuple(draft.name for draft in without_replicas),
         warnings=tuple(dict.fromkeys(findings.warnings)),
     )
 
@@ -145,9 +146,10 @@ _STEPS = (
 )
 
 
-def _with_unselected(drafts: Mapping[str, Draft], defaults: dict[str, Setting], history: History) -> dict[str, Draft]:
+def _with_unselected(
+    project: Project, drafts: Mapping[str, Draft], defaults: dict[str, Setting], history: History
+) -> dict[str, Draft]:
     """Add the services that `up SERVICE` leaves out, which must lose neither a volume nor the settings of their VM."""
-    project = next(iter(drafts.values())).project
     # A service with a profile may never be deployed.
     nodes = {
         name: node
