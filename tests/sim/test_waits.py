@@ -256,3 +256,19 @@ def test_a_start_that_never_ends_has_a_limit(worker, options, limit_s, play, sho
             assert limit_s < me.took_s < limit_s + 30
 
     play(story)
+
+
+def test_up_waits_for_a_slow_stop_beyond_the_limit_of_a_start(play, monkeypatch):
+    async def story(owner):
+        async def stop_slowly(event=""):
+            await take_time(event)
+            await trio.sleep(50 * event.endswith("is being stopped"))
+
+        db = service("db") | {"stop_grace_period": "1m", "x-formation": {"vm": "own"}}
+        await owner.up({"db": db})
+        take_time = owner.world.take_time
+        monkeypatch.setattr(owner.world, "take_time", stop_slowly)
+        await owner.up({"db": db | {"volumes": ["data:/data"]}}, timeout_s=20)
+        assert [report.text for _, report in owner.reports if report.kind == "warning"] == []
+
+    play(story)

@@ -303,17 +303,19 @@ class Deployer:
             self.session.submit(VmDesired(desired=Desired.RUNNING, generation=spec.generation + 1), vm_id)
 
     def _stop(self, name: str) -> Wait:
+        # A removal starts nothing, so its timeout is meant for the stops.
+        limit_s = self.timeout_s if self.is_removal else None
         vm = self._waiter.vms.get(name)
         if vm is not None and vm.phase is VmPhase.STOPPING:
             # A node rejects a stop in this phase, even if the VM is only restarting.
-            yield from self._waiter.stopped(name, is_restart_enough=True)
+            yield from self._waiter.stopped(name, is_restart_enough=True, limit_s=limit_s)
         vm = self._waiter.vms.get(name)
         if vm is not None and vm.spec.desired is not Desired.STOPPED:
             # One that is off by itself would boot again at its next change. A node of version 0.2.0 rejects its stop.
             with suppress(ConflictError) if vm.phase is VmPhase.STOPPED else nullcontext():
                 self._desire(self._vm(name), Desired.STOPPED)
             self._poll()
-        yield from self._waiter.stopped(name)
+        yield from self._waiter.stopped(name, limit_s=limit_s)
 
     def _redefine(self, step: steps.RedefineVm) -> None:
         vm = self._vm(step.spec.name)

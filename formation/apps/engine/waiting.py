@@ -24,6 +24,7 @@ from formation.client.vms.waiting import last_lines, read_log_tail
 from formation.compose.graph import reachable
 from formation.core.errors import FormationError
 from formation.core.model.copies import RESTORING
+from formation.core.model.process import stop_timeout_s
 from formation.core.model.workload.reasons import reports_fetching, reports_refused_mount
 from formation.core.own_names import own_name, with_noun
 from formation.core.spec import Desired, VmPhase, VmSpec
@@ -66,6 +67,12 @@ class _Limit:
         self.started_s = self._polled_s = time.monotonic()
         self._meter = ProgressMeter()
         self._counted_s = 0.0
+        self._stopping_s = -math.inf
+
+    def note_stop(self, vm: ObservedVm) -> None:
+        """A start's time begins once the previous run has ended, or has used up its grace period."""
+        if vm.phase is VmPhase.STOPPING and time.monotonic() - self.started_s <= stop_timeout_s(vm.spec.process):
+            self._stopping_s = time.monotonic()
 
     def advance(self, working: Iterable[ObservedVm], *, restarted_s: float) -> float:
         """Return the time since `restarted_s` in which none of these VMs has made progress."""
@@ -73,7 +80,7 @@ class _Limit:
         elapsed_s, self._polled_s = now_s - self._polled_s, now_s
         if not self._meter.advance({vm.record.vm_id: vm.load for vm in working}, elapsed_s):
             self._counted_s += elapsed_s
-        self._counted_s = min(self._counted_s, now_s - restarted_s)
+        self._counted_s = min(self._counted_s, now_s - max(restarted_s, self._stopping_s))
         return self._counted_s
 
 
@@ -218,6 +225,7 @@ class Waiter:
         while True:
             now_s, vm = time.monotonic(), self._checked(spec)
             self._follow(vm, watch)
+            limit.note_stop(vm)
             is_ready = watch.is_up and watch.up_s >= settle_s and (vm.is_serving or watch.up_s >= port_wait_s)
             if vm.phase is VmPhase.STANDBY or ((is_ready or vm.has_completed) and not vm.is_on_trial):
                 return vm
@@ -310,15 +318,19 @@ class Waiter:
                 yield from self.ready(vm.spec, is_patient=is_patient)
         self._report("done", service_of(spec), f"{len(running)} of {len(vms)} replicas run", since_s=limit.started_s)
 
-    def stopped(self, name: str, *, is_restart_enough: bool = False) -> Wait:
-        """Wait until a VM is off. If it takes too long or its node is unreachable, only warn: its node stops it later."""
+    def stopped(self, name: str, *, is_restart_enough: bool = False, limit_s: float | None = None) -> Wait:
+        """Wait until a VM is off. If it takes too long or its node is unreachable, only warn: its node stops it later.
+
+        Args:
+          limit_s: by default, the VM has its grace period on top of the limit for a start.
+        """
+        start_limit_s = START_TIMEOUT_S if self._timeout_s is None else self._timeout_s
         started_s = time.monotonic()
         while (vm := self.vms.get(name)) is not None and vm.node_id and not vm.has_ended:
             if is_restart_enough and vm.phase is not VmPhase.STOPPING:
                 break
-            grace_s = vm.spec.process.stop_timeout_s or 0 if vm.spec.process else 0
-            limit_s = START_TIMEOUT_S + grace_s if self._timeout_s is None else self._timeout_s
-            if vm.phase is VmPhase.UNKNOWN or time.monotonic() - started_s > limit_s:
+            wait_s = start_limit_s + stop_timeout_s(vm.spec.process) if limit_s is None else limit_s
+            if vm.phase is VmPhase.UNKNOWN or time.monotonic() - started_s > wait_s:
                 return self._report("warning", service_of(vm.spec), f"{own_name(name)} has not stopped yet: {_state_of(vm)}")
             yield f"{own_name(name)} to stop"
         return None

@@ -1,11 +1,11 @@
-"""Updates of apps in which a service is stopped or broken."""
+"""Updates of apps in which a service is stopped, is broken, or takes long to stop."""
 
 import pytest
 import trio
 
 from formation.core.spec import Desired
 from tests.sim.nodes.plan import APP
-from tests.sim.updates.scene import WEB, WEB_TAG, play
+from tests.sim.updates.scene import DB, DB_TAG, WEB, WEB_TAG, play
 from tests.sim.updates.test_evidence import NO_CHECK, live_starts, service
 
 pytestmark = pytest.mark.slow
@@ -71,3 +71,22 @@ def test_a_dependency_in_a_crash_loop_holds_up_no_update(condition):
         assert (result.ending, result.cause) == ("updated", "")
 
     play(story, services=needing_cache(condition))
+
+
+def test_a_slow_stop_does_not_count_against_the_limit_of_a_start():
+    async def story(scene):
+        async def stop_slowly(event=""):
+            await take_time(event)
+            if event.startswith(f"{APP}-db ") and event.endswith("is being stopped"):
+                await trio.sleep(50)
+
+        take_time = scene.world.take_time
+        scene.patch.setattr(scene.world, "take_time", stop_slowly)
+        await scene.turn_on(start_timeout_s=20)
+        await scene.registry.move({DB_TAG: "good"})
+        result = await scene.result()
+        assert (result.ending, result.cause) == ("updated", "")
+        assert live_starts(scene)[-2:] == ["db", "db"]
+        await scene.check_data()
+
+    play(story, vm="own", services={"db": DB | {"stop_grace_period": "1m"}})
