@@ -10,29 +10,46 @@ from formation.cli.compose.states import state_of
 from formation.client.vms.condition import service_of
 from formation.core.errors import FormationError
 
+_LOG_TIMEOUT_S = 30.0
 _SHUTDOWN = "formation: shutting down"
 _FAILURE = re.compile(r"formation: (pre_stop hook [0-9]+ ended with status [0-9]+|the pre_stop hooks did not end .*)")
 
 
 def hooked_services(project: Project, services: Collection[str] = ()) -> list[str]:
-    """Return the running services, among these or all, that have `pre_stop` hooks. As in Docker, that needs the file."""
+    """Return the running containers, among these services or all, that may have `pre_stop` hooks.
+
+    The deployed hooks are private, so only the Compose file can rule them out.
+    """
     try:
         nodes = project.with_all_profiles().model(checks_services=False).section("services")
     except FormationError:
-        return []
-    hooked = {name for name, node in nodes.items() if node.value_at("pre_stop") and (not services or name in services)}
-    return sorted(hooked & {service_of(vm) for vm in project.vms() if state_of(vm) == "running"}) if hooked else []
+        nodes = {}
+    without_hooks = {name for name, node in nodes.items() if not node.value_at("pre_stop")}
+    running = {service_of(vm) for vm in project.vms() if vm["spec"].get("runs_in") and state_of(vm) == "running"}
+    return sorted(name for name in running - without_hooks if not services or name in services)
 
 
 def check_stop_hooks(project: Project, services: list[str], *, outcome: str) -> None:
     """Raise if a hook has failed in the last stop of one of these services. `outcome` says what the command has done."""
-    from formation.apps.status.logs import app_logs
-
     failures: dict[str, str] = {}
-    for line in app_logs(project.cli.client, project.cli.signer(), project.name, services) if services else ():
-        if line.text == _SHUTDOWN:
-            failures.pop(line.vm, None)
-        elif found := _FAILURE.fullmatch(line.text):
-            failures[line.vm] = f"service {line.service}: {found[1]}"
+    for vm in project.vms(services) if services else ():
+        for line in _log_lines(project, vm["vm_id"]):
+            if line == _SHUTDOWN:
+                failures.pop(vm["vm_id"], None)
+            elif found := _FAILURE.fullmatch(line):
+                failures[vm["vm_id"]] = f"service {service_of(vm)}: {found[1]}"
     if failures:
         raise FormationError("; ".join([*failures.values(), outcome]), hint=f"formation compose logs {' '.join(services)}")
+
+
+def _log_lines(project: Project, vm_id: str) -> list[str]:
+    """Return as much of a log as its node has, because a service may print much as it stops. It may be unavailable."""
+    from formation.client.vms.log_lines import TAIL_COUNT_MAX
+
+    session, query = project.session, {"tail": str(TAIL_COUNT_MAX)}
+    permit = session.permit("vm.attach", vm_id)
+    try:
+        log = b"".join(session.api.stream(f"/v1/vms/{vm_id}/logs", query, permit=permit, timeout_s=_LOG_TIMEOUT_S))
+    except FormationError:
+        return []
+    return log.decode(errors="replace").splitlines()

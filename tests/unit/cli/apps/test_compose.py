@@ -13,8 +13,8 @@ from formation.apps.deploy import sources
 from formation.apps.deploy.data import full_roots
 from formation.apps.engine import deployer
 from formation.apps.engine.session import AppSession
-from formation.apps.status import logs
 from formation.apps.updates.readiness import check_ready
+from formation.cli.compose import hooks
 from formation.cli.main import run_command_line
 from formation.client.vm_request import desire_of
 from formation.client.vms.maintenance import close_event
@@ -263,7 +263,7 @@ async def test_no_deps_waits_for_no_dependency_and_wait_has_the_exit_status(proj
 
 async def test_a_failed_hook_fails_the_command(project, autojump_clock, monkeypatch):
     log = ["formation: shutting down", "formation: pre_stop hook 1 ended with status 9", "formation: shutting down"]
-    monkeypatch.setattr(logs, "app_logs", lambda *_: [SimpleNamespace(service="db", vm="shop-db", text=text) for text in log])
+    monkeypatch.setattr(hooks, "_log_lines", lambda *_: log)
     db = {"image": "db:1", "volumes": ["data:/data"], "pre_stop": [{"command": "dump"}]}
     async with project({"db": db}) as (me, compose):
         await compose("restart")
