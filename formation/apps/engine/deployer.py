@@ -256,7 +256,11 @@ class Deployer:
                     self._desire(vm, Desired.RUNNING, is_restart=step.is_restart)
             case steps.AwaitVm():
                 return self._waiter.ready(
-                    step.spec, must_serve=step.must_serve, is_needed=step.is_needed, is_patient=is_patient
+                    step.spec,
+                    must_serve=step.must_serve,
+                    is_needed=step.is_needed,
+                    healthy_for=step.healthy_for,
+                    is_patient=is_patient,
                 )
             case steps.AwaitReplicas():
                 return self._waiter.replicas(step.spec, is_patient=is_patient)

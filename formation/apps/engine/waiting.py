@@ -180,7 +180,15 @@ class Waiter:
             return START_TIMEOUT_S + (spec.job.timeout_s or JOB_TIMEOUT_S)
         return start_timeout_s(spec)
 
-    def ready(self, spec: VmSpec, *, must_serve: bool = False, is_needed: bool = False, is_patient: bool = False) -> Wait:
+    def ready(
+        self,
+        spec: VmSpec,
+        *,
+        must_serve: bool = False,
+        is_needed: bool = False,
+        healthy_for: str = "",
+        is_patient: bool = False,
+    ) -> Wait:
         """Wait until a VM runs with this definition, or a job has succeeded. The first options are those of `AwaitVm`.
 
         Args:
@@ -201,6 +209,8 @@ class Waiter:
         else:
             port_wait_s = 0.0
         vm = yield from self._settled(spec, port_wait_s, is_patient=is_patient and not spec.stands_in_for)
+        if vm.has_completed and healthy_for:
+            raise self.failure(vm, f"ended with status 0, but {healthy_for} needs it to be healthy")
         if vm.has_completed:
             when = "".join(f" {run.reason}" for run in vm.record.status.job.runs[-1:] if not run.node_id)
             self._report("done", service, f"{own_name(spec.name)} ended with status 0{when}", since_s=started_s)

@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import Iterable, Sequence
 
 from formation.apps.planning.observed import Observed, ObservedVm, target_of
-from formation.apps.planning.steps import Action, AwaitVm, ServicePlan
+from formation.apps.planning.steps import Action, AwaitVm, ServicePlan, Step
 from formation.core.app import ServiceRelease
 from formation.core.model.workload.member import Condition
 from formation.core.spec import VmSpec
@@ -21,6 +21,7 @@ def with_conditions(plans: Sequence[ServicePlan], services: Sequence[ServiceRele
     """Return the plans, each of which waits for its dependencies as far as its conditions require."""
     specs = {service.name: service.spec for service in services}
     by_target = {target_of(specs[plan.name]): plan for plan in plans}
+    down = [plan.name for plan in plans if not any(vm.has_booted for vm in observed.regular_members(plan.name))]
     result = []
     for name, plan in by_target.items():
         spec = specs[plan.name]
@@ -38,9 +39,20 @@ def with_conditions(plans: Sequence[ServicePlan], services: Sequence[ServiceRele
         is_on_trial = any(vm.is_on_trial for vm in observed.members(plan.name))
         may_fail = spec.job is not None or (plan.action in _STARTS and not is_on_trial)
         is_optional = may_fail and _is_optional_dependency(name, specs.values())
-        steps = (*waits, *plan.steps)
+        healthy_for = next((other for other in down if _requires_health(specs[other], spec)), "")
+        steps = (*waits, *(_awaiting_health(step, healthy_for) for step in plan.steps))
         result.append(dataclasses.replace(plan, steps=steps, needs_only_start=frozenset(started), is_optional=is_optional))
     return result
+
+
+def _requires_health(spec: VmSpec, dependency: VmSpec) -> bool:
+    """A job has no health, so its success takes the place of that."""
+    required = (each.name for each in spec.depends_on if each.is_required and each.condition is Condition.HEALTHY)
+    return dependency.job is None and target_of(dependency) in required
+
+
+def _awaiting_health(step: Step, service: str) -> Step:
+    return dataclasses.replace(step, healthy_for=service) if isinstance(step, AwaitVm) else step
 
 
 def _waits_for_recovery(vms: Sequence[ObservedVm]) -> list[AwaitVm]:

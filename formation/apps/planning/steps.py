@@ -140,6 +140,8 @@ class AwaitVm(Step):
     """It must also get traffic, because another VM is about to lose it."""
     is_needed: bool = False
     """Other services depend on it, so it gets some time to open an exposed port."""
+    healthy_for: str = ""
+    """A service that cannot start until it is healthy, so that an end with status 0 is a failure too."""
 
 
 @dataclass(frozen=True, slots=True)
