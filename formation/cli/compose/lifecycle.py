@@ -181,7 +181,7 @@ def _with_dependents(project: Project, services: Sequence[str]) -> list[str]:
     from formation.compose.graph import reachable
 
     try:
-        nodes = project.model(services=()).section("services")
+        nodes = project.with_all_profiles().model().section("services")
     except FormationError:
         return list(services)
     edges = {

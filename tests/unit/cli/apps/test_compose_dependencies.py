@@ -40,3 +40,20 @@ async def test_a_dependency_may_end_with_status_0_if_nothing_waits_for_its_healt
         me.write({"db": ENDING_DB} | services)
         await compose("up -d")
         assert await compose("ps --services --status running") == "optional\nweb\n"
+
+
+async def test_restart_includes_the_running_dependants_in_any_profile(project, autojump_clock):  # noqa: F811
+    dependant = after_db("service_started", restart=True) | {"profiles": ["extra"]}
+    async with project({"db": {"image": "db:1"}, "web": dependant, "off": dependant}) as (me, compose):
+        await compose("up -d web")
+        me.boots.clear()
+        await compose("restart db")
+        assert me.boots == ["shop-db", "shop-web"]
+
+
+@pytest.mark.xfail(strict=True, reason="a release does not record `depends_on.restart`, so only the Compose file has it")
+async def test_restart_includes_the_dependants_without_the_file(project, autojump_clock):  # noqa: F811
+    async with project({"db": {"image": "db:1"}, "web": after_db("service_started", restart=True)}) as (me, compose):
+        (me.directory / "compose.yaml").unlink()
+        await compose("-p shop restart db")
+        assert me.boots == ["shop-db", "shop-web"]
