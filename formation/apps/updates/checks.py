@@ -134,13 +134,19 @@ class Checks:
         ended = self.lasting.intersection(service_of(vm.spec) for vm in session.observe().members() if vm.has_completed)
         return {end_of(service): f"service {service} has ended with status 0, and ran before" for service in ended}
 
-    def describe(self, services: Sequence[ServiceRelease], *, mounts: Collection[str]) -> str:
+    def describe(self, services: Sequence[ServiceRelease], *, mounts: Collection[str], stopped: Collection[str]) -> str:
         """Say what a version that has passed was checked for. `mounts` has those that it was seen to use."""
         changed = [each for each in services if each.name in self.changed]
+        idle = [each.name for each in changed if each.name in stopped or (each.spec.job and each.spec.job.schedule)]
+        started = [each for each in changed if each.name not in idle]
+        text = self._describe_started(started, mounts)
+        return f"{text}; not started, and so not checked: {format_names(idle, count_max=_NAMED_COUNT_MAX)}" if idle else text
+
+    def _describe_started(self, changed: Sequence[ServiceRelease], mounts: Collection[str]) -> str:
         ports = {port: status for port, status in self.before.items() if status is not None}
         parts = {
             "the health check of": [each.name for each in changed if each.spec.health and not each.spec.job],
-            "the job": [each.name for each in changed if each.spec.job and not each.spec.job.schedule],
+            "the job": [each.name for each in changed if each.spec.job],
             "HTTP on": [port for port, status in ports.items() if is_http(status)],
             "the open port": [port for port, status in ports.items() if not is_http(status)],
             "the use of the data in": list(mounts),

@@ -30,7 +30,7 @@ class Comparison:
         mounts = (f"{service}:{mount}" for service, mount in self.checks.witnesses)
         before = {port: status for port, status in self.checks.before.items() if port not in excused}
         return replace(self.checks, before=before).describe(
-            target.services, mounts=[each for each in mounts if each not in excused]
+            target.services, mounts=[each for each in mounts if each not in excused], stopped=target.stopped
         )
 
     def of_present(self, target: Target, *, shortfalls: Mapping[str, str], is_early: bool) -> Finding:

@@ -68,7 +68,7 @@ def apply(context: UpdateContext) -> Finding:
         return _MOVED
     checks = context.checks if context.attempt.needs_egress else context.sealed_checks
     mounts = [each for each in context.attempt.used_mounts if each not in context.attempt.excused]
-    checked = checks.describe(context.session.observe().releases[-1].services, mounts=mounts)
+    checked = checks.describe(context.session.observe().releases[-1].services, mounts=mounts, stopped=context.attempt.stopped)
     context.note(result=replace(context.attempt.result, checked=checked[:TEXT_LENGTH_MAX]))
     finding = _start(context, context.live.start_new, partial(checks.of_switch, restart=context.live.restart))
     return _MOVED if _has_moved(context) else finding

@@ -230,3 +230,17 @@ def test_the_result_says_if_nothing_could_be_checked():
         assert "nothing beyond a running process of worker" in (await scene.result()).checked
 
     play(story, services={"worker": service("worker", PORT="none")})
+
+
+@pytest.mark.parametrize("is_scheduled", [True, False])
+def test_the_result_claims_no_check_of_a_service_that_has_not_started(is_scheduled):
+    async def story(scene):
+        if not is_scheduled:
+            await scene.do(lambda apps: apps.stop(APP, ["worker"]))
+        await scene.turn_on(**NO_CHECK)
+        await scene.registry.move({DB_TAG: "good"})
+        checks, _, rest = (await scene.result()).checked.partition("; ")
+        assert ("worker" in checks, rest) == (False, "not started, and so not checked: worker")
+
+    schedule, health = {"x-formation": {"schedule": "0 0 1 1 *"}}, {"healthcheck": {"test": ["CMD", "check-health"]}}
+    play(story, services={"worker": service("worker") | {"image": DB_TAG} | (schedule if is_scheduled else health)})
