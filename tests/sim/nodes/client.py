@@ -11,7 +11,7 @@ import trio
 
 from formation.apps.clones import ports as served_ports
 from formation.apps.deploy import sources
-from formation.apps.deploy.data import renaming
+from formation.apps.deploy.data import full_roots, renaming
 from formation.apps.engine import guest_trees, kept_edits
 from formation.apps.engine import http_status as http
 from formation.apps.status import logs
@@ -95,7 +95,7 @@ class Terminal:
         patch.setattr(background, "PULL_COUNT_MAX", 0)
         patch.setattr(kept_edits, "run_program", self._run_program)
         patch.setattr(guest_trees, "run_program", self._run_program)
-        for module in (http, served_ports, data_use, callers):
+        for module in (http, served_ports, data_use, callers, full_roots):
             patch.setattr(module, "run_program", self._ask_guest)
         patch.setattr(ports, "run_program", self._run_program)
         patch.setattr(guest_trees, "GuestTree", partial(Tree, world, {}))
