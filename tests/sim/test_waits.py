@@ -189,6 +189,36 @@ def test_a_first_up_fails_soon_if_a_service_always_ends_at_once(condition, play)
     play(story)
 
 
+def with_unhealthy_db(condition):
+    check = {"healthcheck": CHECKED["healthcheck"] | {"interval": "1s"}}
+    return {"db": service("db", DEFECT="unhealthy") | check, "web": service("web", needs=["db"], condition=condition)}
+
+
+def test_a_first_up_fails_soon_if_a_service_waits_for_one_that_is_unhealthy_and_idle(play):
+    async def story(me):
+        with pytest.raises(FormationError, match="db is unhealthy, but web needs it to be healthy"):
+            await me.up(with_unhealthy_db("service_healthy"))
+        assert me.took_s < 60
+
+    play(story)
+
+
+@pytest.mark.parametrize(("worker", "condition"), [("db", "service_healthy"), ("nothing", "service_started")])
+def test_an_unhealthy_service_gets_its_time_if_it_is_busy_or_none_waits_for_its_health(worker, condition, play):
+    async def story(me):
+        async def recover():
+            await trio.sleep(90)
+            (guest,) = (each.model for each in me.world.processes("db"))
+            del guest.env["DEFECT"]
+
+        async with me.busy(worker), trio.open_nursery() as nursery:
+            nursery.start_soon(recover)
+            await me.up(with_unhealthy_db(condition))
+        assert me.took_s > 90
+
+    play(story)
+
+
 @pytest.mark.parametrize(("cpu_count", "error"), [(0.4, "does not stay up"), (1, "is not ready after 41")])
 def test_only_a_crash_loop_of_long_attempts_gets_the_whole_start_limit(cpu_count, error, play, short_limit):
     async def story(me):

@@ -64,7 +64,7 @@ class _Limit:
     """The part of one wait that counts against its time limit."""
 
     def __init__(self) -> None:
-        self.started_s = self._polled_s = time.monotonic()
+        self.started_s = self._polled_s = self.progress_at_s = time.monotonic()
         self._meter = ProgressMeter()
         self._counted_s = 0.0
         self._stopping_s = -math.inf
@@ -78,7 +78,9 @@ class _Limit:
         """Return the time since `restarted_s` in which none of these VMs has made progress."""
         now_s = time.monotonic()
         elapsed_s, self._polled_s = now_s - self._polled_s, now_s
-        if not self._meter.advance({vm.record.vm_id: vm.load for vm in working}, elapsed_s):
+        if self._meter.advance({vm.record.vm_id: vm.load for vm in working}, elapsed_s):
+            self.progress_at_s = now_s
+        else:
             self._counted_s += elapsed_s
         self._counted_s = min(self._counted_s, now_s - max(restarted_s, self._stopping_s))
         return self._counted_s
@@ -208,7 +210,7 @@ class Waiter:
             port_wait_s = min(PORT_WAIT_S, self.timeout_s(spec) / 2)
         else:
             port_wait_s = 0.0
-        vm = yield from self._settled(spec, port_wait_s, is_patient=is_patient and not spec.stands_in_for)
+        vm = yield from self._settled(spec, port_wait_s, healthy_for, is_patient=is_patient and not spec.stands_in_for)
         if vm.has_completed and healthy_for:
             raise self.failure(vm, f"ended with status 0, but {healthy_for} needs it to be healthy")
         if vm.has_completed:
@@ -227,7 +229,9 @@ class Waiter:
             title = with_noun("stand-in", spec.name) if spec.stands_in_for else own_name(spec.name)
             self._report("done", service, f"{title} runs on {vm.node}", since_s=started_s)
 
-    def _settled(self, spec: VmSpec, port_wait_s: float, *, is_patient: bool) -> Generator[str, None, ObservedVm]:
+    def _settled(
+        self, spec: VmSpec, port_wait_s: float, healthy_for: str, *, is_patient: bool
+    ) -> Generator[str, None, ObservedVm]:
         """Wait until a VM has completed, is on standby, or has been up for a moment and serves or has had time to."""
         limit, accepted_s = _Limit(), time.monotonic()
         limit_s, watch = self.timeout_s(spec), StartWatch(spec, now_s=accepted_s)
@@ -252,8 +256,16 @@ class Waiter:
             if self._waited_s(limit, [] if watch.is_broken else [spec]) > limit_s + verdict_wait_s:
                 what = "has not finished" if spec.job else "is not ready"
                 raise self.failure(vm, f"{what} after {format_duration(limit_s)}: {_state_of(vm)}", is_late=True)
+            if healthy_for and self._stays_unhealthy(vm, limit):
+                raise self.failure(vm, f"is unhealthy, but {healthy_for} needs it to be healthy: {vm.reason}", is_late=True)
             data = f"; its data: {progress_text(self._data)}" if self._data else ""
             yield f"{own_name(spec.name)} ({_state_of(vm)}{data})"
+
+    def _stays_unhealthy(self, vm: ObservedVm, limit: _Limit) -> bool:
+        """Whether its own check has given it up, and nothing happens that could help. In a clone, it may wait for a network."""
+        if self._timeout_s is not None or vm.spec.clone_of or vm.is_on_trial or not vm.is_unhealthy:
+            return False
+        return time.monotonic() - max(limit.progress_at_s, self._excused_at_s(vm.spec)) > FAILING_S_MAX
 
     def _settle_s(self, spec: VmSpec) -> float:
         """Return how long a VM must have been up."""

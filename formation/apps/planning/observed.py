@@ -65,6 +65,11 @@ class ObservedVm:
         return is_failing(self.phase, self.reason)
 
     @property
+    def is_unhealthy(self) -> bool:
+        """Whether its health check has used up its start period and its retries."""
+        return self.is_current and parse_reason(self.reason) is Reason.UNHEALTHY
+
+    @property
     def has_crashed(self) -> bool:
         """Whether its service has ended within the last minute, and its guest starts it again."""
         return self.is_current and parse_reason(self.reason) in (Reason.SERVICE_ENDED, Reason.CRASH_LOOP)
