@@ -93,10 +93,10 @@ def test_twenty_good_updates_fail_no_request_and_leave_no_data_behind(updated: H
         publish_wiki(updated, bulk=os.urandom(VERSION_SIZE_BYTES))
         last = update(updated)
         assert (last["outcome"], "HTTP on fossil:8080" in last["text"]) == ("updated", True), last
-        assert writer.failures[failure_count:] == []
         sizes_bytes.append(int(updated.server.run(f"du -sB1 {updated.server.directory}").split()[0]))
         print(time.strftime("%X"), f"the node has {sizes_bytes[-1] // MIB} MiB; longest request: {writer.longest_s:.1f} s")
         writer.longest_s = 0
+    assert not (failures := writer.failures[failure_count:]), "\n".join(failures)
     updated.check()
     half = UPDATE_COUNT // 2
     assert min(sizes_bytes[-3:]) - max(sizes_bytes[:half]) < 3 * VERSION_SIZE_BYTES, sizes_bytes
