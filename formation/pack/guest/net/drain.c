@@ -22,6 +22,9 @@ enum {
     QUIET_MS_MAX = 200,
     CONNECTION_COUNT_MAX = 512,
     POLL_US = 10 * 1000,
+    /* tcpi_data_segs_in and tcpi_data_segs_out of linux/tcp.h, which glibc lacks. */
+    RECEIVED_COUNT_INDEX = 38,
+    SENT_COUNT_INDEX = 39,
 };
 
 static struct connection {
@@ -43,21 +46,30 @@ static void take_socket(int fd) {
 }
 
 /* Whether the server has had the last word, and that has arrived. */
-static bool is_idle(int fd, unsigned quiet_ms) {
-    struct tcp_info info;
+static bool is_idle(int fd, unsigned left_ms) {
+    union {
+        struct tcp_info fields;
+        uint32_t words[SENT_COUNT_INDEX + 1];
+    } info = {0};
     int unread_size = 0, unsent_size = 0;
-    if (getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &(socklen_t){sizeof info}) || info.tcpi_state != TCP_ESTABLISHED) return true;
+    if (getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &(socklen_t){sizeof info})) return true;
+    if (info.fields.tcpi_state != TCP_ESTABLISHED) return true;
     ioctl(fd, FIONREAD, &unread_size);
     ioctl(fd, TIOCOUTQ, &unsent_size);
-    bool has_responded = info.tcpi_last_data_sent <= info.tcpi_last_data_recv;
-    return has_responded && !unread_size && !unsent_size && info.tcpi_last_data_sent >= quiet_ms;
+    if (unread_size || unsent_size) return false;
+    unsigned since_sent_ms = info.fields.tcpi_last_data_sent, since_received_ms = info.fields.tcpi_last_data_recv;
+    bool has_received = info.words[RECEIVED_COUNT_INDEX], has_sent = info.words[SENT_COUNT_INDEX];
+    if (has_received && (!has_sent || since_received_ms < since_sent_ms)) return false;
+    /* The order within one clock tick is unknown: a quick response, or a request that has followed one at once. */
+    if (has_received && since_received_ms == since_sent_ms && since_sent_ms + QUIET_MS_MAX < left_ms) return false;
+    return since_sent_ms >= QUIET_MS_MAX * left_ms / DRAIN_MS_MAX;
 }
 
 /* Returns whether any is left. */
-static bool end_idle_connections(unsigned quiet_ms) {
+static bool end_idle_connections(unsigned left_ms) {
     bool is_any_left = false;
     for (struct connection *each = connections; each < connections + connection_count; each++) {
-        if (each->fd >= 0 && is_idle(each->fd, quiet_ms)) {
+        if (each->fd >= 0 && is_idle(each->fd, left_ms)) {
             shutdown(each->fd, SHUT_RDWR);
             shut(&each->fd);
         }
@@ -73,7 +85,7 @@ int drain_clients(void (*find_outside_clients)(client_visitor *)) {
         connection_count = 0;
         find_outside_clients(add_connection);
         if (connection_count) visit_sockets(take_socket);
-        while (now_ms() < until_ms && end_idle_connections(QUIET_MS_MAX * (until_ms - now_ms()) / DRAIN_MS_MAX)) usleep(POLL_US);
+        for (int64_t left_ms; (left_ms = until_ms - now_ms()) > 0 && end_idle_connections(left_ms);) usleep(POLL_US);
     } while (connection_count && now_ms() < until_ms);
     return 0;
 }

@@ -6,6 +6,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
+import pytest
+
 from tests.unit.net.containers import test_router
 from tests.unit.net.containers.test_router import API, DB, NODE, WEB, addresses_of, vm  # noqa: F401 - `vm` is a fixture
 from tests.unit.vmm.guest.test_agent import program
@@ -24,6 +26,24 @@ def held_by_a_service(app_vm, *sockets):
         yield
 
 
+@pytest.mark.parametrize("has_earlier_request", [False, True])
+def test_a_drain_waits_for_a_request_that_came_in_the_same_clock_tick(vm, has_earlier_request):  # noqa: F811
+    """The kernel's times then do not show that it has come after the handshake, or after the previous response."""
+    vm.apply(WEB)
+    with vm.connection(NODE, WEB, WEB.ipv4) as (client, server), ThreadPoolExecutor() as pool:
+        if has_earlier_request:
+            server.send(b"!")
+            assert client.recv(1) == b"!"
+        client.send(b"?")
+        assert server.recv(1) == b"?"
+        with held_by_a_service(vm, server):
+            drained = pool.submit(vm.run, program(), "router", "drain")
+            time.sleep(WORK_S)
+            server.send(b"!")
+            assert client.recv(2, socket.MSG_WAITALL) == b"!"
+            assert drained.result() == b""
+
+
 def test_a_drain_ends_each_outside_connection_after_its_response(vm):  # noqa: F811
     vm.apply(WEB, API)
     with (
@@ -34,7 +54,6 @@ def test_a_drain_ends_each_outside_connection_after_its_response(vm):  # noqa: F
         held_by_a_service(vm, idle_end, busy_end, inner_end, outbound),
         ThreadPoolExecutor() as pool,
     ):
-        time.sleep(0.05)
         busy.send(b"?")
         assert busy_end.recv(1) == b"?"
         drained = pool.submit(vm.run, program(), "router", "drain")
