@@ -31,6 +31,7 @@ from formation.pack.store.blobs import BlobStore, StoreScan
 from formation.pack.store.caches import Caches, CacheUsage, Eviction, Scope
 from formation.pack.store.gc_policy import FindNeeds, ImageNeed, ImageUse, Protection, plan_removal
 from formation.pack.store.index import ImageIndex
+from formation.pack.store.unattended import note_unattended
 
 # An active download writes every few seconds.
 PARTIAL_IDLE_S = 3600.0
@@ -95,13 +96,23 @@ class ImageCollector:
         """When each running build or import began."""
 
     async def run(self) -> None:
-        """Apply the limits of the caches regularly, until cancelled."""
+        """Apply the limits of the caches, and remove what updates have left behind, regularly until cancelled."""
         while True:
             with trio.move_on_after(TRIM_INTERVAL_S):
                 await self._caches.wait_used()
             await trio.sleep(TRIM_DELAY_S)
             async with self._building:
                 await self._evict(Scope.EXCESS)
+                await self._remove_outdated()
+
+    async def _remove_outdated(self) -> None:
+        unattended = await trio.to_thread.run_sync(note_unattended, self._images.root, self.uses())
+        if self._unneeded(unattended):
+            found = await trio.to_thread.run_sync(self._store.scan)
+            await self._remove(self._unneeded(unattended), found, Scope.REMOVED)
+
+    def _unneeded(self, digests: Collection[Digest]) -> tuple[ImageUse, ...]:
+        return tuple(image for image in self.uses() if image.digest in digests and image.hold is Protection.NONE)
 
     async def _evict(self, scope: Scope, *, removed: Sequence[Path] = (), is_dry: bool = False) -> Eviction:
         async with self._evicting:

@@ -5,6 +5,7 @@
 3. Images with the weakest hold go first, and among those the least recently used.
 4. Images share blobs, so removing one frees only the blobs that no other image uses.
 5. A cache entry goes when it has been unused for too long, or when more recently used ones fill the size limit.
+6. An image that an unattended update has brought goes as soon as nothing needs it.
 """
 
 from __future__ import annotations
@@ -43,6 +44,8 @@ class ImageNeed:
     hold: Protection
     reason: str
     """Completes the phrase "kept by …", such as `VM web` or `its name hello`."""
+    is_unattended: bool = False
+    """Whether the image has come without a command of its user, and so goes without one."""
 
 
 FindNeeds = Callable[[Collection[Digest]], Mapping[Digest, Sequence[ImageNeed]]]

@@ -45,7 +45,7 @@ class ImageIndex:
     """The complete images of one node, whose image directory is `root`."""
 
     def __init__(self, root: Path, store: BlobStore) -> None:
-        self._directory, self._store = root / "images", store
+        self.root, self._directory, self._store = root, root / "images", store
         self.held: dict[Digest, ImageManifest] = {}
         self.marks: dict[Digest, ImageMarker] = {}
         self._served: set[Digest] = set()

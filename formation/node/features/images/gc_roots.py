@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import chain
 
-from formation.core.app import AppRecord, Outcome
+from formation.core.app import AppRecord, AppRelease, Outcome
 from formation.core.ids import Digest, NodeId
 from formation.core.model.copies import BackupSet
 from formation.core.model.images.builds import BUILDS_KEY_PREFIX, read_builds
@@ -65,9 +65,22 @@ def _release_needs(
         for release in app.releases:
             for service in release.services:
                 newest |= {digest: release.number for digest in service.digests if digest in records}
+        unattended = _brought_by_updates(app.releases)
         for digest, number in newest.items():
             protection = Protection.KEPT if len({*records[digest].holders, node_id}) <= count_min else Protection.NAMED
-            yield digest, ImageNeed(protection, f"release {number} of app {app.name}")
+            yield digest, ImageNeed(protection, f"release {number} of app {app.name}", is_unattended=digest in unattended)
+
+
+def _brought_by_updates(releases: Sequence[AppRelease]) -> set[str]:
+    """Return the images that first appear in an unattended release. The oldest release does not show what was new in it."""
+    seen: set[str] = set()
+    brought: set[str] = set()
+    for release in releases:
+        digests = {digest for service in release.services for digest in service.digests}
+        if release.is_unattended and seen:
+            brought |= digests - seen
+        seen |= digests
+    return brought
 
 
 def _backup_needs(sets: Sequence[BackupSet], records: Mapping[str, ImageRecord], node_id: NodeId) -> dict[str, list[ImageNeed]]:

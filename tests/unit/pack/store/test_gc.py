@@ -66,6 +66,34 @@ async def test_pruning_removes_unneeded_images(tmp_path: Path) -> None:
         assert not list((tmp_path / "node1/images/new").iterdir())
 
 
+async def test_an_image_of_an_update_goes_with_its_last_need_even_after_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("formation.pack.store.gc.TRIM_INTERVAL_S", 0.01)
+    monkeypatch.setattr("formation.pack.store.gc.TRIM_DELAY_S", 0)
+
+    async def until(condition) -> None:
+        with trio.fail_after(20):
+            while not condition():  # noqa: ASYNC110
+                await trio.sleep(0.01)
+
+    node, notes = make_node(network(), tmp_path, 1), tmp_path / "node1/images/unattended"
+    async with running([node]):
+        own, outdated, backed_up = (each.digest for each in await build_some(node, tmp_path, 3))
+        release = [ImageNeed(Protection.KEPT, "release 2", is_unattended=True)]
+        keep(node.pack, {outdated: release, backed_up: release})
+        await until(lambda: len(list(notes.glob("*"))) == 2)
+
+    node = make_node(network(), tmp_path, 1)
+    keep(node.pack, {backed_up: [ImageNeed(Protection.KEPT, "its backups")]})
+    async with running([node]):
+        await until(lambda: len(list(notes.glob("*"))) == 1)
+        assert set(node.pack.images()) == {own, backed_up}
+        keep(node.pack, {})
+        await until(lambda: not list(notes.glob("*")))
+        assert node.pack.images() == (own,)
+
+
 async def test_pruning_removes_abandoned_partial_downloads(tmp_path: Path) -> None:
     """A download counts as abandoned after an hour without writes."""
     node = make_node(network(), tmp_path, 1)

@@ -109,6 +109,17 @@ def test_a_release_keeps_two_copies_of_its_images_and_one_while_the_app_is_down(
         assert holds(view, base, pair, spread, unused) == [Protection.KEPT, of_pair, Protection.NAMED, Protection.NONE]
 
 
+def test_only_the_new_images_of_unattended_releases_count_as_brought_by_updates() -> None:
+    built, first, second, manual = images = tuple(image("a", built_ms, HERE) for built_ms in range(4))
+    view, releases = View(images), []
+    for pulled, is_unattended in ((first, True), (second, True), (manual, msgspec.UNSET)):
+        services = tuple(ServiceRelease(name="web", spec=vm_of(each, "b").spec) for each in (built, pulled))
+        releases.append(AppRelease(number=1, created_ms=0, services=services, is_unattended=is_unattended))
+    view.app_records = (AppRecord(owner="me", name="shop", releases=tuple(releases)),)
+    needs = image_needs(view, HERE, [each.digest for each in images])
+    assert [digest for digest in needs if any(need.is_unattended for need in needs[digest])] == [second.digest]
+
+
 def test_a_tag_keeps_its_image_like_a_name() -> None:
     """This includes an image that a newer build has replaced."""
     old, new = image("a", 1, HERE), image("a", 2, HERE)
