@@ -55,8 +55,6 @@ _CREATE_WIKI = f"""
     fossil init /tmp/wiki.fossil
     fossil user password {LOGIN[0]} {LOGIN[1]} -R /tmp/wiki.fossil
     fossil sql -R /tmp/wiki.fossil "INSERT INTO config VALUES ('http_authentication_ok', 1, now())"
-    # These background tasks write to the database, and Fossil refuses a page that is saved at the same moment.
-    fossil settings backoffice-disable 1 -R /tmp/wiki.fossil
     head -c {ATTACHMENT_SIZE_BYTES} /dev/urandom >/tmp/scans
     fossil unversioned add /tmp/scans --as scans -R /tmp/wiki.fossil
 """
