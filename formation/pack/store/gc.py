@@ -106,13 +106,12 @@ class ImageCollector:
                 await self._remove_outdated()
 
     async def _remove_outdated(self) -> None:
-        unattended = await trio.to_thread.run_sync(note_unattended, self._images.root, self.uses())
-        if self._unneeded(unattended):
-            found = await trio.to_thread.run_sync(self._store.scan)
-            await self._remove(self._unneeded(unattended), found, Scope.REMOVED)
-
-    def _unneeded(self, digests: Collection[Digest]) -> tuple[ImageUse, ...]:
-        return tuple(image for image in self.uses() if image.digest in digests and image.hold is Protection.NONE)
+        if not (unattended := await trio.to_thread.run_sync(note_unattended, self._images.root, self.uses())):
+            return
+        found = await trio.to_thread.run_sync(self._store.scan)
+        unneeded = plan_removal(self.uses(), hold_max=Protection.NONE, wanted_bytes=None)
+        if going := tuple(image for image in unneeded if image.digest in unattended):
+            await self._remove(going, found, Scope.REMOVED)
 
     async def _evict(self, scope: Scope, *, removed: Sequence[Path] = (), is_dry: bool = False) -> Eviction:
         async with self._evicting:
