@@ -146,7 +146,8 @@ def _stop_before_removal(project: Project, services: set[str], timeout_s: int | 
     """A failed `pre_stop` hook may have left data unsaved, so it ends the command while the data and the log still exist."""
     if hooked := hooked_services(project, services):
         stop_in_order(project, sorted(services), timeout_s)
-        check_stop_hooks(project, hooked, outcome="nothing was removed; to remove it anyway, run the command again")
+        outcome = "nothing was removed; to remove it anyway, run the command again"
+        check_stop_hooks(project, hooked, outcome=outcome, needs_log=True)
 
 
 def _preview(project: Project, removal: Removal) -> int:

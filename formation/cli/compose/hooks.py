@@ -29,27 +29,36 @@ def hooked_services(project: Project, services: Collection[str] = ()) -> list[st
     return sorted(name for name in running - without_hooks if not services or name in services)
 
 
-def check_stop_hooks(project: Project, services: list[str], *, outcome: str) -> None:
-    """Raise if a hook has failed in the last stop of one of these services. `outcome` says what the command has done."""
-    failures: dict[str, str] = {}
+def check_stop_hooks(project: Project, services: list[str], *, outcome: str, needs_log: bool = False) -> None:
+    """Raise if a hook has failed in the last stop of one of these services.
+
+    Args:
+      outcome: what the command has done.
+      needs_log: data depends on the result, so a log that cannot be read counts as a failure.
+    """
+    failures = []
     for vm in project.vms(services) if services else ():
-        for line in _log_lines(project, vm["vm_id"]):
-            if line == _SHUTDOWN:
-                failures.pop(vm["vm_id"], None)
-            elif found := _FAILURE.fullmatch(line):
-                failures[vm["vm_id"]] = f"service {service_of(vm)}: {found[1]}"
+        try:
+            failure = _last_failure(project, vm["vm_id"])
+        except FormationError as exc:
+            failure = f"cannot tell whether a pre_stop hook has failed: {exc.message}" if needs_log else ""
+        if failure:
+            failures.append(f"service {service_of(vm)}: {failure}")
     if failures:
-        raise FormationError("; ".join([*failures.values(), outcome]), hint=f"formation compose logs {' '.join(services)}")
+        raise FormationError("; ".join([*failures, outcome]), hint=f"formation compose logs {' '.join(services)}")
 
 
-def _log_lines(project: Project, vm_id: str) -> list[str]:
-    """Return as much of a log as its node has, because a service may print much as it stops. It may be unavailable."""
+def _last_failure(project: Project, vm_id: str) -> str:
+    """Read as much of a log as its node has, because a service may print much as it stops."""
     from formation.client.vms.log_lines import TAIL_COUNT_MAX
 
     session, query = project.session, {"tail": str(TAIL_COUNT_MAX)}
     permit = session.permit("vm.attach", vm_id)
-    try:
-        log = b"".join(session.api.stream(f"/v1/vms/{vm_id}/logs", query, permit=permit, timeout_s=_LOG_TIMEOUT_S))
-    except FormationError:
-        return []
-    return log.decode(errors="replace").splitlines()
+    log = b"".join(session.api.stream(f"/v1/vms/{vm_id}/logs", query, permit=permit, timeout_s=_LOG_TIMEOUT_S))
+    failure = ""
+    for line in log.decode(errors="replace").splitlines():
+        if line == _SHUTDOWN:
+            failure = ""
+        elif found := _FAILURE.fullmatch(line):
+            failure = found[1]
+    return failure

@@ -2,6 +2,8 @@
 
 import pytest
 
+from formation.cli.compose import hooks
+from formation.core.errors import UnavailableError
 from formation.testing.containers import FakeContainer
 from tests.unit.apps.engine.test_deployer import user  # noqa: F401 - a fixture
 from tests.unit.cli.apps.test_compose import project  # noqa: F401 - a fixture
@@ -44,4 +46,18 @@ async def test_a_failed_hook_keeps_the_data_although_the_file_does_not_name_it(p
         assert "service db: pre_stop hook 1 ended with status 9; nothing was removed" in me.errors
         assert len(await me.call(me.cloud.volumes.list)) == 1
         await compose("-p shop down -v")
+        assert me.vms == {}
+
+
+async def test_a_log_that_cannot_be_read_keeps_the_data_once_and_fails_no_stop(project, autojump_clock, monkeypatch):  # noqa: F811
+    def refuse(*_):
+        raise UnavailableError("its node is unreachable")
+
+    monkeypatch.setattr(hooks, "_last_failure", refuse)
+    async with project({"db": DB}) as (me, compose):
+        await compose("restart")
+        await compose("down -v", 1)
+        assert "cannot tell whether a pre_stop hook has failed: its node is unreachable; nothing was removed" in me.errors
+        assert len(await me.call(me.cloud.volumes.list)) == 1
+        await compose("down -v")
         assert me.vms == {}
