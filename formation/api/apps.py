@@ -14,6 +14,13 @@ class ShownApp(AppRecordJson):
     """`OWNER/NAME`."""
 
 
+class SealedProject(TypedDict):
+    """The files that a release was made from."""
+
+    boxes: list[str]
+    """A sealed box in Base64 for each of the owner's keys."""
+
+
 class NodePort(TypedDict):
     """A fixed port of a running app that belongs to one of the node's owners."""
 
@@ -251,6 +258,7 @@ class ShownAccess(TypedDict):
 
 LIST_APPS = Operation("GET", "/v1/apps", list[ShownApp])
 GET_APP = Operation("GET", "/v1/apps/{name}", ShownApp)
+GET_PROJECT = Operation("GET", "/v1/apps/{name}/project", SealedProject, timeout_s=90.0)
 # The node gives each of the app's nodes 20 s.
 GET_GATE = Operation("GET", "/v1/apps/{name}/gate", ShownGate, timeout_s=45.0)
 GET_ACCESS = Operation("GET", "/v1/apps/{name}/access", ShownAccess, timeout_s=30.0)

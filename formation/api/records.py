@@ -392,6 +392,7 @@ class AppReleaseJson(TypedDict):
     external_volumes: NotRequired[list[str]]
     is_unattended: NotRequired[bool]
     pending_services: NotRequired[list[str]]
+    project: NotRequired[str]
 
 
 class AppRecordJson(TypedDict):

@@ -53,14 +53,19 @@ class StrandedRecovery:
 
     def __init__(self, api: Client, signer: Signer) -> None:
         self._api, self._signer, self._volumes = api, signer, Volumes(api, lambda: signer)
+        self._needs_quorum = True
 
-    def plan(self) -> list[Stranded]:
+    def plan(self, *, needs_quorum: bool = True) -> list[Stranded]:
         """Return what the account has on unreachable nodes, volumes first. Nothing is changed.
+
+        Args:
+          needs_quorum: without this, the plan can only be shown.
 
         Raises:
           QuorumError: the cluster must be recovered first.
           DeniedError: there are such VMs, but the account has no VM at all, so this is probably the wrong key.
         """
+        self._needs_quorum = needs_quorum
         lost, vms = self._stranded(), self._vms()
         found = [
             Stranded(kind="volume", id=volume.id, name=volume.name, node=volume.node)
@@ -102,7 +107,7 @@ class StrandedRecovery:
 
     def _stranded(self) -> Mapping[str, str]:
         for status in poll(partial(self._api.fetch, GET_STATUS), timeout_s=QUORUM_WAIT_S, interval_s=POLL_S):
-            if status["state"]["has_quorum"]:
+            if status["state"]["has_quorum"] or not self._needs_quorum:
                 break
         else:
             raise QuorumError(

@@ -12,6 +12,7 @@ from formation.compose import confinement
 from formation.compose.definition import AppDefinition
 from formation.compose.history import History
 from formation.compose.load.discovery import find_sources
+from formation.compose.load.inputs import inputs_of
 from formation.compose.load.model import ComposeError, Project, Report
 from formation.compose.load.project import load_project, project_name
 from formation.compose.mapping.key_check import Findings, check_keys
@@ -60,6 +61,7 @@ def load_app(
     env_files = [directory / path for path in env_files]
     is_named_by_file = not (name or project.has_default_name or _is_named_by_caller(project, env_files))
     selected_files, usual_name = _selected_files(project, env_files), _name_in(project.directory)
+    inputs = inputs_of(project, env_files=env_files, profiles=profiles, environ=environ, is_usual=not selected_files)
 
     def mapped(history: History) -> AppDefinition:
         app = map_project(project, history)
@@ -75,6 +77,7 @@ def load_app(
             is_selection=bool(services),
             docker_volumes=_docker_volumes(project),
             with_history=mapped,
+            inputs=inputs,
         )
 
     return mapped(History())

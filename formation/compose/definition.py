@@ -206,6 +206,23 @@ class ServiceDefinition:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ProjectInputs:
+    """All that was given to load a project."""
+
+    read_files: Mapping[Path, bytes] = field(repr=False)
+    """The Compose files and variable files."""
+    named_paths: tuple[Path, ...]
+    """The secrets, configs and build contexts of all services, and the variable files of inactive ones."""
+    compose_files: tuple[Path, ...]
+    env_files: tuple[Path, ...]
+    """Both are empty if they are the directory's default ones."""
+    profiles: tuple[str, ...]
+    shell_variables: Mapping[str, str] = field(repr=False)
+    """The caller's variables that the files mention."""
+    is_confined: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class AppDefinition:
     """An app that can be deployed."""
 
@@ -247,6 +264,7 @@ class AppDefinition:
     """The settings of the app VM, and the volumes that several containers mount. A release adds what its containers need."""
     updates: UpdatePolicy | Literal["off"] | None = None
     """None: the files do not mention unattended updates."""
+    inputs: ProjectInputs | None = field(default=None, repr=False, compare=False)
 
     @property
     def access(self) -> tuple[AccessRequest, ...]:

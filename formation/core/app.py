@@ -153,6 +153,8 @@ class AppRelease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """True if an unattended update recorded it."""
     pending_services: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     """The services that a first release lacks until all images have arrived. Unset if it is complete."""
+    project: str | msgspec.UnsetType = msgspec.UNSET
+    """The digest of the secrets that contain its project's files. Unset if a client or a member had version 0.4.0."""
 
 
 class AppRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -216,6 +218,11 @@ def to_older_service(service: ServiceRelease) -> ServiceRelease:
 def without_newer_fields(release: AppRelease) -> AppRelease:
     """Return a release without those of its own fields that clients before version 0.4.0 reject."""
     return msgspec.structs.replace(release, is_unattended=msgspec.UNSET, pending_services=msgspec.UNSET)
+
+
+def without_project(release: AppRelease) -> AppRelease:
+    """Return a release without the field that clients before version 0.5.0 reject."""
+    return msgspec.structs.replace(release, project=msgspec.UNSET)
 
 
 def from_older_service(service: ServiceRelease) -> ServiceRelease:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from formation.api.node import Trouble
+from formation.core.model.saved_settings import SettingsSource
 from formation.node.http.route import ApiRoute
 from formation.node.observability.doctor import Finding
 from formation.node.observability.prometheus import MetricSnapshot
@@ -36,4 +37,6 @@ class Feature:
     """`doctor` first runs these concurrently. They may query other nodes or the disk."""
     checks: Sequence[Callable[[], Findings]] = ()
     """`doctor` then calls these, which must not block."""
+    settings: Sequence[SettingsSource] = ()
+    """These add what an owner has set to each backup, so that a new machine gets it back."""
     metrics: Sequence[Callable[[MetricSnapshot], None]] = ()

@@ -102,6 +102,9 @@ def _release_uses(digests: Container[str], vms: Iterable[VmRecord], apps: Iterab
     for app in apps:
         newest = {service.name: service for release in app.releases for service in release.services}
         for release in app.releases:
+            if release.project and release.project in digests:
+                # Only the owner can decrypt a project's files, so any node may have them.
+                yield Use(digest=release.project, owner=app.owner, only_on=())
             for service in release.services:
                 if service.spec.secrets in digests:
                     spec = newest[service.name].spec

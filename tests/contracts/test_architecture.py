@@ -106,6 +106,7 @@ IMPORTERS = {
     ),
     "httpcore": (),
     "httpx": (
+        "apps/recovery/visits",
         "node/features/workflows/transport",
         "client/transport/__init__",
         "client/node",

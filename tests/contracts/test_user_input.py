@@ -15,6 +15,8 @@ MAY_READ = {
     "client/backups/files.py": "a disk that it has just decrypted",
     "client/backups/credentials.py": "the host keys that ssh has just written",
     "apps/backups/folder_files.py": "a file that restic has just restored",
+    "apps/project/collection.py": "regular files whose sizes it has just checked, which it keeps unchanged",
+    "apps/project/writing.py": "the bytes of a file of the same size as the one that it would write, to compare them",
     "client/volumes/api.py": "a tar archive of any size, which may be a pipe",
     "client/transport/channels.py": "nothing; it opens channels",
     "client/transport/remote.py": "small files on an SSH host, where it has only the standard library",

@@ -20,7 +20,7 @@ from formation.client.keystore import Keystore, Signer
 from tests.sim.generated_names import check_command
 from tests.unit.node.nodes import USER
 
-PACKAGES = ("actions", "apps", "backups", "compose", "vms", "volumes")
+PACKAGES = ("actions", "apps", "backups", "cluster", "compose", "vms", "volumes")
 
 
 def _inline_thread(target, args=(), **_):
@@ -69,12 +69,12 @@ class CommandLine:
         patch.setattr(Keystore, "account_id", lambda _: self._key.account_id)
         patch.setattr(Keystore, "key", lambda _: self._key)
 
-    async def run(self, line, *, key=USER):
+    async def run(self, line, *, key=USER, at=0):
         """Return a command's exit status, output and messages."""
         self._key = key
         out, err = (io.TextIOWrapper(io.BytesIO(), write_through=True) for _ in range(2))
         with redirect_stdout(out), redirect_stderr(err):
-            status = await self._terminal.run(lambda _: run_command_line(shlex.split(line)), 0)
+            status = await self._terminal.run(lambda _: run_command_line(shlex.split(line)), at)
         output, messages = out.buffer.getvalue().decode(), err.buffer.getvalue().decode()
         check_command(shlex.split(line), output, messages)
         return status, output, messages

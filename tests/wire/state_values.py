@@ -113,7 +113,7 @@ from formation.core.event import (
     VolumeRemoved,
     event_body,
 )
-from formation.core.event.apps import AppConcluded, AppReleased, AppRemoved
+from formation.core.event.apps import AppConcluded, AppProjectKept, AppReleased, AppRemoved
 from formation.core.event.copies import box_id, import_set_id, sign_receipt
 from formation.core.event.jobs import JobEnded, JobRemoved, JobRequested, JobSkipped, JobStarted, VmExited
 from formation.core.event.pins import Pin, VmPinned
@@ -364,6 +364,7 @@ EVENTS: tuple[Event, ...] = (
     # `{}` in a zlib stream. Its encoder may change, so the bytes are given.
     AppReleased(name="shop", after=2, packed=bytes.fromhex("78daabae0500017500f9"), size_bytes=2, volumes=("data",)),
     AppConcluded(name="shop", number=3, outcome=Outcome.REVERTED, reason="web is not healthy"),
+    AppProjectKept(name="shop", number=3, project="sha256:" + "7" * 64),
     AppRemoved(name="shop", after=3),
     VmCopiesSet(policy=CopyPolicy(count=2, every_s=30)),
     VmRecoveredFromPoint(point=PointRef(SET_ID, 3)),

@@ -26,7 +26,13 @@ from formation.core.model.workload.sizing import Sizing
 from formation.core.spec import VmSpec, definition_of
 from formation.releases import release_of
 
-FORMS = {"": "1457833a0c2cd94e", "0.2.0": "08c8548ed816aeb4", "0.3.0": "c34dcdf9c57527f2", "0.4.0": "776caa1a545f9cf4"}
+FORMS = {
+    "": "1457833a0c2cd94e",
+    "0.2.0": "08c8548ed816aeb4",
+    "0.3.0": "c34dcdf9c57527f2",
+    "0.4.0": "776caa1a545f9cf4",
+    "0.5.0": "de1c6aad125118c5",
+}
 """Digest of the events that each version introduced. Never change the entry of a released version."""
 LATER_FIELDS = (
     *("sizing", "Sizing", "is_growing", "is_root_growing", "bound", "BoundMount", "ulimits", "maintenance_generation"),

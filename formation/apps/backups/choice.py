@@ -12,7 +12,7 @@ from formation.apps.backups.catalog import CLUSTER, Catalog, Found, Source, Stor
 from formation.apps.backups.listing import ListedBackup, cluster_row, target_rows
 from formation.apps.backups.points import ClusterPoints
 from formation.apps.backups.readers import NodeReader
-from formation.apps.backups.selection import Choice, Selection, Wanted, has_snapshots, point_questions
+from formation.apps.backups.selection import Choice, Selection, Wanted, has_snapshots, point_questions, present_losses
 from formation.apps.engine.arrival import read_progress
 from formation.apps.engine.session import AppSession
 from formation.backup.target.record import WriterKey
@@ -66,6 +66,17 @@ class Finder:
 
     def find(self, wanted: Wanted) -> Choice:
         """Return the backup to restore, or raise the reason for which there is none, or for which the owner must choose."""
+        choice = self._choose(wanted)
+        points, found = self._cluster or ClusterPoints(self._session, self._observed, self._key), choice.found
+        for volume in found.backup.volumes:
+            if not wanted.volumes or volume.name in wanted.full_names(self._session.name):
+                sizes_bytes = points.sizes_bytes(volume.name)
+                of_earlier = point_questions(volume, sizes_bytes, found.origins) if found.source is None else ()
+                for text in (*of_earlier, *present_losses(volume, sizes_bytes, found.origins)):
+                    choice.add_loss(text, wanted)
+        return choice
+
+    def _choose(self, wanted: Wanted) -> Choice:
         selection = Selection(self._catalog, wanted, is_own=self._is_own, now_ms=now_ms())
         choice = selection.choose()
         doubts = [*self._doubts, *selection.unreadable.values()]
@@ -73,9 +84,6 @@ class Finder:
             questions = [f"a newer backup may exist, but {doubt.message}" for doubt in doubts]
             if choice and not wanted.volumes and has_snapshots(choice.found.backup):
                 questions.append(f"the cluster's points have no libraries; --at {time_text(choice.found.until_ms)} has them")
-            for volume in point.backup.volumes:
-                if self._cluster and (not wanted.volumes or volume.name in wanted.full_names(self._session.name)):
-                    questions += point_questions(volume, self._cluster.sizes_bytes(volume.name), point.origins)
             return Choice(point, questions=questions)
         if choice is None:
             raise self._nothing_found(wanted, doubts)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from msgspec import UNSET
 
-from formation.apps.access.plan import AccessPlan
+from formation.apps.access.plan import AccessPlan, Need, plan_access
 from formation.apps.backups.catalog import Found, Source, source_text, substitution_warning
 from formation.apps.backups.changes import Changes, Circumstances, plan_volumes, plan_whole_app
 from formation.apps.backups.choice import Attempt, Finder, unfinished
@@ -39,6 +39,8 @@ from formation.core.errors import ConflictError, FormationError, UnavailableErro
 from formation.core.event.volumes import RestoredVolume
 from formation.core.ids import digest_of
 from formation.core.model.copies import PointRef
+from formation.core.model.saved_settings import SavedSettings
+from formation.core.model.workload.host.access import allow_command
 from formation.core.model.workload.workflow import Workflow, update_name
 from formation.core.own_names import own_volume
 from formation.core.spec.architectures import architecture_field, architecture_of
@@ -54,6 +56,8 @@ class RestorePlan:
     """What would be replaced or differ. Such a plan is applied only with `yes`."""
     notes: tuple[str, ...] = ()
     """What else its owner should know about the backup."""
+    objection: ConflictError | None = None
+    """The backup has far less than the data that it would replace. `yes` does not confirm that; its exact time does."""
 
     # The backup.
     found: Found = field(repr=False)
@@ -80,6 +84,10 @@ class RestorePlan:
     conversion: Conversion = field(default_factory=Conversion)
     folders: FolderRestorePlan = field(default_factory=FolderRestorePlan)
     access: AccessPlan = field(default_factory=AccessPlan, repr=False)
+    settings: SavedSettings | None = field(default=None, repr=False)
+    """Those that come back with the app. None: the backup has none, or this cluster has made it and has newer ones."""
+    saved_access: AccessPlan = field(default_factory=AccessPlan, repr=False)
+    """The permissions among them that the app can run without. They are allowed only with `yes`."""
 
     # What lets a repeated command resume.
     attempt: Attempt = field(repr=False)
@@ -110,6 +118,13 @@ class RestorePlan:
     def keeps_data(self) -> bool:
         """Whether an interrupted command has already started the app on this backup, so that only the rest is done."""
         return self.attempt.replaced is not None
+
+    def unconfirmed(self) -> RestorePlan:
+        """Return the plan that applies if nobody can confirm `saved_access`."""
+        warnings = list(self.saved_access.warnings)
+        if lacking := [need.permission for need in self.saved_access.granted]:
+            warnings.append(f"{self.name} lacks permissions that it had; allow them: {allow_command(self.name, lacking)}")
+        return dataclasses.replace(self, saved_access=AccessPlan(warnings=warnings))
 
     def at_next_target(self, error: FormationError) -> tuple[RestorePlan, str]:
         """Return the plan with its first substitute in place of a backup that has failed, and a warning that says so."""
@@ -171,11 +186,14 @@ def plan_restore(
     changes = plan_volumes(given, search.choice) if options.is_partial else plan_whole_app(given, search.choice)
     _check_backup(changes, options, key)
     start = _choose_start(given, search, changes)
+    settings = None if search.choice.is_own or options.is_partial else changes.found.backup.settings
+    stopped = frozenset(settings.stopped if settings else ())
 
     return RestorePlan(
         name=session.name,
         questions=start.questions,
         notes=start.notes,
+        objection=None if start.attempt.replaced else _objection(given, search.choice, changes),
         found=changes.found,
         key=key,
         substitutes=changes.substitutes,
@@ -186,15 +204,34 @@ def plan_restore(
         verifies_first=verifies_first,
         folder_mode=folder_mode,
         observed=given.observed,
-        target=changes.target,
+        target=dataclasses.replace(changes.target, stopped=changes.target.stopped | stopped),
         homes=changes.homes,
         secrets=changes.secrets,
         conversion=changes.conversion,
         folders=changes.folders,
         access=changes.access,
+        settings=settings,
+        saved_access=_plan_saved_access(given, settings, changes),
         attempt=start.attempt,
         running=search.running,
     )
+
+
+def _plan_saved_access(given: Circumstances, settings: SavedSettings | None, changes: Changes) -> AccessPlan:
+    required = {need.permission for need in changes.access.actions}
+    optional = [each for each in (settings.allowed if settings else ()) if each not in required]
+    needs = [Need(permission=each, reason="the app had it", is_required=False) for each in optional]
+    return plan_access(given.session, needs, given.observed, {})
+
+
+def _objection(given: Circumstances, choice: Choice, changes: Changes) -> ConflictError | None:
+    """Data on a lost machine is gone anyway."""
+    live = {row["node_id"] for row in given.session.nodes() if row["live"]}
+    replaced = {name for name, volume in given.observed.volumes.items() if name in changes.homes and volume.node_id in live}
+    if not (choice.losses and replaced):
+        return None
+    hint = f"--list shows the others; to restore this one anyway, add --at {time_text(choice.found.backup.taken_ms)}"
+    return ConflictError(f"{choice.losses[0]}; nothing was changed", hint=hint)
 
 
 def _check_options(session: AppSession, options: RestoreOptions) -> None:

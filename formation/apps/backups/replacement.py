@@ -64,10 +64,7 @@ class ReplacementRequest(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def events(self) -> list[Event]:
         """The events that its workflow's scope must permit."""
-        events: list[Event] = [VolumesRestored(volumes=self.volumes)]
-        if self.release.event is not None:
-            events.append(self.release.event)
-        return events
+        return [VolumesRestored(volumes=self.volumes), *self.release.events]
 
 
 def replacement_request(
@@ -80,9 +77,10 @@ def replacement_request(
     command: str = "",
     undo_command: str = "",
     goes_back: bool = True,
+    project: str = "",
 ) -> ReplacementRequest:
     """Describe how an app gets new data and a target, which `event` records."""
-    release = release_request(target, observed, event, timeout_s=timeout_s, command=command)
+    release = release_request(target, observed, event, timeout_s=timeout_s, command=command, project=project)
     present = present_target(observed, untouched=() if event else target.untouched) if goes_back else None
     return ReplacementRequest(
         after=observed.number,

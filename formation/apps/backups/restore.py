@@ -38,6 +38,7 @@ from formation.apps.engine.workflows import attach, carry_out, restriction_of, r
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.planner import plan_removal
 from formation.apps.planning.targets import event_of
+from formation.apps.project.storage import saved_project, store_project
 from formation.backup.target.location import Access
 from formation.client.backups.folders import replaced_files, replaced_text
 from formation.client.backups.targets import Targets
@@ -53,7 +54,7 @@ from formation.client.polling import poll
 from formation.client.vms.private import send_secrets
 from formation.compose.mapping.grouping.app_vm import APP_VM_BUILD, APP_VM_BUILD_WITH_MODULES
 from formation.core.app import Outcome
-from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError, UnavailableError
+from formation.core.errors import ConflictError, DecodeError, DeniedError, FormationError, NotFoundError, UnavailableError
 from formation.core.event.volumes import RestoredVolume
 from formation.core.ids import digest_of
 from formation.core.spec.layout import options_of
@@ -220,6 +221,7 @@ class Restore:
             timeout_s=self._timeout_s,
             command=self._repeating_command(),
             undo_command=self._command_before_time(),
+            project="" if plan.is_partial else self._restored_project(),
         )
         here = Targets(session.api, lambda: session.signer).node_id
         number = replacement.release.number
@@ -242,6 +244,18 @@ class Restore:
             attempt=plan.attempt,
             replaced=replaced,
         )
+
+    def _restored_project(self) -> str:
+        """Give the nodes the project files of the backup, and return their digest. The app runs without them too."""
+        found = self.plan.found
+        if found.source is None:
+            return found.backup.release.project or ""
+        try:
+            project = saved_project(found.backup, [self.plan.key, self._session.signer.key])
+        except (DecodeError, DeniedError) as exc:
+            self._report("warning", "", f"its Compose files are not restored: {exc.message}")
+            return ""
+        return "" if project is None else store_project(self._session, project)
 
     def _run_here(self, turn: Turn) -> int:
         """Run the restore in this process. Without a workflow, it must keep the points, keys and secrets meanwhile."""

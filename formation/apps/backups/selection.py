@@ -18,7 +18,7 @@ from formation.compose.names import volume_name, volume_name_candidates
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UsageError
 from formation.core.own_names import Origins, own_volume
 from formation.core.spec.mirrors import is_mirror_name
-from formation.core.units import KIB, format_size
+from formation.core.units import KIB, MIB, format_size
 
 _DAY_MS = 86_400_000
 # The targets of one `app backup` get their backups within this time.
@@ -26,6 +26,9 @@ SAME_RUN_MS = 60_000
 # A volume is far smaller if it has lost this share, and more than the metadata of an empty file system varies.
 LOST_SHARE_MIN = 0.5
 LOST_BYTES_MIN = 128 * KIB
+# Apps grow, so a backup is far smaller than the present data only with less than this share, and by more than this.
+PRESENT_SHARE_MAX = 0.1
+PRESENT_LOST_BYTES_MIN = 64 * MIB
 # An app that has run for this long with less data is meant to.
 SETTLED_AFTER_MS = 14 * _DAY_MS
 # How many of a machine's earlier backups are compared: several times what the default retention keeps.
@@ -69,6 +72,14 @@ class Choice:
     notes: list[str] = field(default_factory=list)
     questions: list[str] = field(default_factory=list)
     objections: list[FormationError] = field(default_factory=list)
+    losses: list[str] = field(default_factory=list)
+    """The questions that say that it has far less data than the app has or had. `--yes` lets it replace no data."""
+
+    def add_loss(self, text: str, wanted: Wanted) -> None:
+        """Add such a question. An owner who has given the backup's exact time has chosen it."""
+        self.questions.append(text)
+        if not wanted.names(self.found.backup.taken_ms):
+            self.losses.append(text)
 
 
 def parse_at(at: str | None, now_ms: int) -> int | None:
@@ -105,6 +116,14 @@ def point_questions(volume: SavedVolume, sizes_bytes: Mapping[int, int], origins
         ):
             yield f"this backup {loss.text} an earlier one; --at {time_text(taken_ms)} chooses that one"
             return
+
+
+def present_losses(volume: SavedVolume, sizes_bytes: Mapping[int, int], origins: Origins) -> Iterator[str]:
+    """Compare a volume of any backup with its newest point. The sizes are as in `point_questions`."""
+    present_bytes = sizes_bytes[max(sizes_bytes)] if sizes_bytes else 0
+    if volume.size_bytes < min(present_bytes * PRESENT_SHARE_MAX, present_bytes - PRESENT_LOST_BYTES_MIN):
+        sizes = f"{format_size(volume.size_bytes)}, against {format_size(present_bytes)} now"
+        yield f"this backup has a far smaller volume {own_volume(volume.name, origins)}: {sizes}"
 
 
 class Selection:
@@ -189,7 +208,7 @@ class Selection:
                 choice.objections.append(ConflictError(message, hint=hint))
             elif loss is not None:
                 message = f"the last backup by machine {found.machine} {loss.text} the one by machine {other.machine}"
-                choice.questions.append(f"{message}; --machine {_short_id(other)} chooses that one")
+                choice.add_loss(f"{message}; --machine {_short_id(other)} chooses that one", self._wanted)
             else:
                 needs_answer = other.writer in rivals or (other.until_ms > found.until_ms and not is_named)
                 findings = choice.questions if needs_answer else choice.notes
@@ -227,7 +246,7 @@ class Selection:
                 if found.until_ms - later.until_ms > SETTLED_AFTER_MS and not loss.is_empty:
                     choice.notes.append(text)
                 elif self._wanted.names(found.until_ms) or not loss.is_empty:
-                    choice.questions.append(f"{text}; --at {before} chooses that one")
+                    choice.add_loss(f"{text}; --at {before} chooses that one", self._wanted)
                 else:
                     hint = f"add --at {before} to get that data back, or --at {at} to restore the later backup anyway"
                     choice.objections.append(ConflictError(text, hint=hint))

@@ -28,11 +28,14 @@ from formation.apps.planning.origins import describe_loss
 from formation.apps.planning.planner import plan_release
 from formation.apps.planning.reachability import unreachable_services
 from formation.apps.planning.steps import Plan, Target
+from formation.apps.project.collection import collect_project
+from formation.apps.project.storage import store_project
 from formation.apps.updates.rehearsal import Rehearsal
 from formation.client.trees.sealed_paths import seal_command
 from formation.client.vms.private import send_secrets
 from formation.core.app import Outcome
-from formation.core.errors import ConflictError, UsageError
+from formation.core.errors import ConflictError, FormationError, UsageError
+from formation.core.event.apps import AppProjectKept
 from formation.core.model.workload.update_policy import UpdatePolicy
 
 
@@ -63,6 +66,7 @@ def apply_plan(
         has_rollout = is_release or bool(plan.steps)
         if has_rollout:
             _send_all_secrets(session, ready)
+        project = _keep_project(session, ready, target, observed, report, is_release=is_release)
     if has_rollout:
         key = session.signer.key
         event = None
@@ -76,6 +80,7 @@ def apply_plan(
             timeout_s=timeout_s,
             needs_backups=needs_backups,
             command=seal_command(ready.command, key),
+            project=project,
         )
         files = LocalFiles(target, ready.definition.directory if ready.definition else None)
         start_release(session, report, request, observed, files)
@@ -83,6 +88,23 @@ def apply_plan(
         return request.number, True
     assert observed.applied is not None
     return observed.applied.number, has_new_access or has_rollout
+
+
+def _keep_project(
+    session: AppSession, shown: AppPlan, target: Target, observed: Observed, report: Reporter, *, is_release: bool
+) -> str:
+    """Upload a plan's files, and return the digest that a new release names. Without one, the present release gets them."""
+    applied = observed.applied
+    if shown.files is None or shown.files.request.is_files_only:
+        return "" if shown.rollback_of or applied is None else applied.project or ""
+    try:
+        project = store_project(session, collect_project(shown.files.definition, target.services))
+        if not is_release and applied is not None and project not in ("", applied.project):
+            session.submit(AppProjectKept(name=session.name, number=applied.number, project=project), session.owner)
+    except FormationError as exc:
+        report("warning", "", f"its Compose files are not kept for a recovery: {exc.message}")
+        return ""
+    return project
 
 
 def _final_target(session: AppSession, shown: AppPlan, observed: Observed, *, yes: bool) -> Target:

@@ -33,7 +33,7 @@ def start_release(
             partial(run_release, files=files),
             kind=KIND,
             request=request,
-            scope=change_scope(observed, files.target, events=[request.event] if request.event else []),
+            scope=change_scope(observed, files.target, events=request.events),
             after=observed.number,
             only_on=restriction_of([each.spec for each in files.target.services]),
             needs_client=bool(request.transfers),

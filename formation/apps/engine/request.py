@@ -14,7 +14,8 @@ from formation.apps.planning.planner import plan_release
 from formation.apps.planning.steps import FetchData, SendData, StartVm, Target
 from formation.apps.planning.targets import working_release
 from formation.core.app import BindMount, Outcome, ServiceRelease
-from formation.core.event.apps import AppReleased
+from formation.core.event import Event
+from formation.core.event.apps import AppProjectKept, AppReleased
 
 KIND = "release"
 
@@ -65,6 +66,20 @@ class ReleaseRequest(msgspec.Struct, frozen=True, kw_only=True):
     """For each VM that is to be recreated, by id, the revision of the root disk that it had."""
     restarts: dict[str, int]
     """For each VM that is only to restart, by id, the generation that it had."""
+    project: str = ""
+    """The digest of the project files that the release keeps; empty: none, or those that it inherits."""
+
+    @property
+    def project_event(self) -> AppProjectKept | None:
+        """The event that follows `event`."""
+        if self.event is None or not self.project:
+            return None
+        return AppProjectKept(name=self.event.name, number=self.number, project=self.project)
+
+    @property
+    def events(self) -> list[Event]:
+        """The events that its workflow's scope must permit."""
+        return [each for each in (self.event, self.project_event) if each is not None]
 
     def target(self) -> Target:
         """Return the target, without its transfers."""
@@ -102,6 +117,7 @@ def release_request(
     needs_backups: bool = False,
     command: str = "",
     reverts: bool = True,
+    project: str = "",
 ) -> ReleaseRequest:
     """Describe how to get from what was observed to a target, which `event` records."""
     steps = plan_release(target, observed).steps
@@ -127,6 +143,7 @@ def release_request(
         transfers=tuple(transfers),
         roots={vm.record.vm_id: vm.spec.root_revision for vm in members if service_of(vm.spec) in target.recreated},
         restarts={vm.record.vm_id: vm.spec.generation for vm in members if vm.spec.name in restarted},
+        project=project,
     )
 
 

@@ -31,7 +31,7 @@ from formation.apps.planning.targets import target_of_release
 from formation.client.polling import poll
 from formation.client.trees.sealed_paths import without_paths
 from formation.core.app import REASON_LENGTH_MAX, AppRelease, Outcome
-from formation.core.errors import ConflictError, FormationError, NotFoundError, error_from_code
+from formation.core.errors import ConflictError, FormationError, NotFoundError, UsageError, error_from_code
 from formation.core.event.apps import AppConcluded
 from formation.core.model.workload.runs import RunOutcome
 from formation.core.own_names import own_name
@@ -169,8 +169,11 @@ class Rollout:
         self._heartbeat.beat()
         if self._turn.is_durable and observed.number == request.number and self._is_own(observed.releases[-1]):
             check_is_newest(session, request.number)
+            if not observed.releases[-1].project:
+                self._keep_project()
             return observed
         session.submit(request.event, session.owner)
+        self._keep_project()
         if not request.takes_over:
             return observed
         self._report("note", "", f"taking over from release {request.number - 1}, which is unfinished")
@@ -179,6 +182,14 @@ class Rollout:
 
     def _is_own(self, release: AppRelease) -> bool:
         return [each.spec for each in release.services] == [each.spec for each in self._request.target().services]
+
+    def _keep_project(self) -> None:
+        if (event := self._request.project_event) is None:
+            return
+        try:
+            self._session.submit(event, self._session.owner)
+        except (ConflictError, UsageError) as exc:
+            self._report("warning", "", f"its Compose files are not kept for a recovery: {exc.message}")
 
     def _beat(self) -> None:
         self._turn.beat()

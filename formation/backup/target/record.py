@@ -16,11 +16,14 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from formation.backup.keyring import Keyring, seal_keyring
-from formation.core.app import AppRelease, to_older_service, without_newer_fields
+from formation.backup.target.history import Schedule
+from formation.backup.target.location import Access
+from formation.core.app import AppRelease, to_older_service, without_newer_fields, without_project
 from formation.core.codec import decode, encode, verify_ed25519
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import DecodeError
 from formation.core.model.copies import BackupSet, ObjectId, Point, SealedKeys
+from formation.core.model.saved_settings import SavedSettings
 from formation.core.model.volume import VolumeRecord
 from formation.core.spec import VolumeSpec
 from formation.core.spec.architectures import architecture_of
@@ -148,6 +151,19 @@ class SavedFolder(msgspec.Struct, frozen=True, kw_only=True):
         return self.mirrored == ("",)
 
 
+class SavedTarget(msgspec.Struct, frozen=True, kw_only=True):
+    """A backup target of the node that wrote the record."""
+
+    name: str
+    access: Access
+    schedule: Schedule
+    verify_limit_bytes: int | None = None
+    away_s: int | None = None
+    drill_every_s: int = 0
+    has_record: bool = False
+    """Whether the record was written to this target, which is therefore wherever the record is found."""
+
+
 class AppBackup(msgspec.Struct, frozen=True, kw_only=True):
     """All that brings an app back."""
 
@@ -167,6 +183,9 @@ class AppBackup(msgspec.Struct, frozen=True, kw_only=True):
     pause_ms: int = 0
     """How long the app's writes waited for the capture."""
     folders: tuple[SavedFolder, ...] = ()
+    settings: SavedSettings | None = None
+    """Version 0.4.0 did not record them, and the cluster's points have none."""
+    targets: tuple[SavedTarget, ...] = ()
 
     @property
     def roots(self) -> set[bytes]:
@@ -211,19 +230,25 @@ def encode_record(backup: AppBackup, key: WriterKey, recipients: Sequence[bytes]
 class _Additions(msgspec.Struct, frozen=True):
     exact_release: AppRelease | None = None
     """The release, if `release` has it in the form that clients before version 0.4.0 can restore."""
+    project: str | msgspec.UnsetType = msgspec.UNSET
+    """That field of the release, which clients before version 0.5.0 would reject there."""
 
 
 def _encode_backup(backup: AppBackup) -> bytes:
-    services = tuple(map(to_older_service, backup.release.services))
-    older = msgspec.structs.replace(without_newer_fields(backup.release), services=services)
-    if older == backup.release:
-        return msgspec.json.encode(backup)
-    return msgspec.json.encode(msgspec.structs.asdict(backup) | {"release": older, "exact_release": backup.release})
+    exact = without_project(backup.release)
+    older = msgspec.structs.replace(without_newer_fields(exact), services=tuple(map(to_older_service, exact.services)))
+    fields = msgspec.structs.asdict(backup) | {"release": older}
+    if older != exact:
+        fields["exact_release"] = exact
+    if backup.release.project:
+        fields["project"] = backup.release.project
+    return msgspec.json.encode(fields)
 
 
 def _decode_backup(data: bytes) -> AppBackup:
     backup, additions = msgspec.json.decode(data, type=AppBackup), msgspec.json.decode(data, type=_Additions)
-    return msgspec.structs.replace(backup, release=additions.exact_release or backup.release)
+    release = msgspec.structs.replace(additions.exact_release or backup.release, project=additions.project)
+    return msgspec.structs.replace(backup, release=release)
 
 
 def folder_password(keyring: Keyring, repository: str) -> str:

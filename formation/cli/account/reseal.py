@@ -6,6 +6,9 @@ from collections.abc import Sequence
 from functools import partial
 
 from formation.api.accounts import GET_ACCOUNT
+from formation.apps.engine.records import list_apps
+from formation.apps.engine.session import AppSession
+from formation.apps.project.storage import reseal_projects
 from formation.cli.framework.context import Cli
 from formation.client.copies import list_sets
 from formation.client.copies.keys import reseal
@@ -19,7 +22,7 @@ from formation.core.own_names import own_name
 
 
 def reseal_backups(cli: Cli, signer: Signer, others: Sequence[KeyPair] = ()) -> tuple[int, list[str]]:
-    """Reseal every backup set of an account. Return how many were opened, and the names of the rest.
+    """Reseal every backup set and project of an account. Return how many were opened, and the names of the rest.
 
     Args:
       signer: the account with its key in force, which the key file may not hold yet.
@@ -46,6 +49,10 @@ def reseal_backups(cli: Cli, signer: Signer, others: Sequence[KeyPair] = ()) -> 
             opened_count += 1
         else:
             unopened.append(backup_set.name)
+    for app in list_apps(client, signer.account_id):
+        session = AppSession(client, lambda: signer, app.name)
+        if not reseal_projects(session, app.releases, others):
+            unopened.append(f"{app.name}'s Compose files")
     return opened_count, unopened
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -118,11 +118,15 @@ def restore_app(
     describe_backup(cli, plan.found)
     for note in plan.folders.notes:
         cli.out.remark(f"  {note}")
-    for finding in (*plan.notes, *plan.questions):
+    for finding in (*plan.notes, *plan.questions, *plan.saved_access.questions):
         cli.out.warn(finding)
     refusal = UsageError("this restore needs a confirmation; nothing was changed", hint="confirm it with --yes")
-    if plan.questions and not yes and not is_confirmed(cli, "Restore it?", refusal=refusal):
-        return 1
+    if not (yes or plan.questions or cli.is_interactive()):
+        plan = plan.unconfirmed()
+    if (plan.questions or plan.saved_access.questions) and not yes:
+        if not is_confirmed(cli, "Restore it?", refusal=refusal):
+            return 1
+        plan = replace(plan, objection=None)
     with live_progress(cli, name) as on_progress:
         done = apps.apply_restore(plan, yes=True, timeout_s=timeout_s, on_progress=on_progress)
     if cli.out.is_for_people:
@@ -140,8 +144,12 @@ def restore_app(
         cli.out.warn(f"to start {', '.join(done.waiting)}, run formation up in the project's directory")
     if plan.homes.keys() & plan.observed.volumes.keys():
         cli.out.hint("The replaced data takes space until you remove it: formation disk list")
+    if plan.settings is not None and plan.found.backup.release.project:
+        cli.out.hint(f"To get its compose.yaml and .env back: formation app files {name}")
     if source is not None and not targets:
         cli.out.warn(f"this cluster has no backup target yet: {ADD_HINT}")
+        if plan.settings is not None:
+            cli.out.hint("To bring back all other apps and settings: formation recover --from LOCATION")
     return 0
 
 

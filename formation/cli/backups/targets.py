@@ -191,7 +191,7 @@ def add_target(
         if drill_s := added["drill_every_s"]:
             cli.out.line(f"Every {format_duration(drill_s)}, a drill will test that each app starts from its backup.")
         cli.out.line("Keep your key (formation key backup FILE), any credentials and this command away from this machine:")
-        cli.out.line(f"  formation app restore APP --from {shlex.quote(added['location'])}")
+        cli.out.line(f"  formation recover --from {shlex.quote(added['location'])} --key FILE")
     else:
         cli.out.record(added, (Column("NAME", lambda _: name, whole=True),), name="name")
     if added["is_on_data_disk"]:

@@ -62,7 +62,7 @@ def recover_cluster(
         if not yes and not is_confirmed(cli, _question(plan), refusal=refusal):
             return 1
         plan = cli.client.post(RECOVER_CLUSTER, body=request | {"confirm": plan["plan"]})
-        _wait_for_restart(cli, plan, timeout_s)
+        wait_for_restart(cli, plan, timeout_s)
     if not cli.out.is_for_people and (yes or plan["action"] == "none"):
         cli.out.record(plan, PLAN_FIELDS, name="network_id")
     _print_next_steps(cli, plan)
@@ -75,7 +75,20 @@ def _question(plan: RecoveryPlan) -> str:
     return f"\nFollowing means trusting {_names(plan['voters'])} with the cluster's state. Follow this successor?"
 
 
-def _wait_for_restart(cli: Cli, plan: RecoveryPlan, timeout_s: float) -> None:
+def effect_of(plan: RecoveryPlan) -> str:
+    """Describe a plan for an owner who need not know what a voter is."""
+    if plan["action"] == "found":
+        lines = ["This machine takes the cluster over. A lost one that returns must run formation recover too."]
+    else:
+        lines = [f"This machine follows {_names(plan['voters'])}, which has taken the cluster over, and trusts its state."]
+        if plan["dropped_height_count"]:
+            lines.append("Changes that were made only through this machine since then are dropped.")
+    lines += (f"  {vm['name']}: {_CHANGES[vm['change']]}" for vm in plan["changed_vms"])
+    lines += (f"  {_lost_vm(vm)}" for vm in plan["lost_vms"] if vm["failover_s"])
+    return "\n".join(lines)
+
+
+def wait_for_restart(cli: Cli, plan: RecoveryPlan, timeout_s: float) -> None:
     """Wait until the node runs in the successor."""
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
@@ -95,16 +108,21 @@ def _print_next_steps(cli: Cli, plan: RecoveryPlan) -> None:
         cli.out.hint(f"\nThis node now runs in cluster {plan['network_id'][:16]}…, whose manifest is {plan['manifest']}")
         cli.out.hint(f"The old state is kept in {plan['old_state']}")
     if not plan["is_member"]:
-        cli.out.warn(
-            f"this node is read-only until it is admitted. On {_names(plan['voters'][:1])}, run: "
-            f"formation voter admit {plan['node_id']}"
-        )
+        warn_of_admission(cli, plan)
     elif plan["action"] == "found":
         if others := [node for node in plan["members"] if node not in plan["voters"]]:
             cli.out.hint(f"Next, on {_names(others)}: formation cluster recover")
         if plan["lost"]:
             cli.out.hint(f"To bring your apps back from {_names(plan['lost'])}: formation vm recover --all")
         cli.out.hint("This node is the only voter. Add more: formation voter add NAME, or formation cluster invite --voter")
+
+
+def warn_of_admission(cli: Cli, plan: RecoveryPlan) -> None:
+    """Tell the owner of a node that has followed a successor, but is no member of it, what to do."""
+    cli.out.warn(
+        f"this node is read-only until it is admitted. On {_names(plan['voters'][:1])}, run: "
+        f"formation voter admit {plan['node_id']}"
+    )
 
 
 def _names(nodes: list[NamedNode]) -> str:

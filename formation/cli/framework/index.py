@@ -24,10 +24,11 @@ SECTIONS = {
         "up": _entry("Deploy an app from a Compose file.", "apps.up"),
         "plan": _entry("Show what up would change.", "apps.up"),
         "down": _entry("Stop and remove an app.", "apps.down"),
+        "recover": _entry("Bring everything back after the loss of a machine.", "apps.recover"),
         "app": _entry(
             "Inspect, update, back up and restore apps.",
             "apps.inspect apps.logs apps.access apps.outdated apps.updates apps.rollback apps.regroup apps.backup apps.clone "
-            "apps.drill",
+            "apps.drill apps.files",
         ),
         "compose": _entry(
             "Manage an app with the verbs of Docker Compose.",

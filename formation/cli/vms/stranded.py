@@ -51,7 +51,7 @@ def recover_all(cli: Cli, *, yes: bool, no_wait: bool, timeout_s: float) -> int:
     for item in failed:
         cli.out.warn(f"{_title(item, origins)} is not back: {item.problem}")
         cli.out.remark(item.hint and f"Hint: {item.hint}")
-    late = {} if no_wait else _wait(cli, recovery, items, timeout_s)
+    late = {} if no_wait else wait_until_back(cli, recovery, items, timeout_s)
     if failed or late:
         raise FormationError(
             "not everything is back: "
@@ -79,7 +79,13 @@ def _title(item: Stranded, origins: Origins) -> str:
     return f"vm {item.name}" if own_name(item.name) == item.name else own_name(item.name)
 
 
-def _wait(cli: Cli, recovery: StrandedRecovery, items: Sequence[Stranded], timeout_s: float) -> dict[str, str]:
+def continuation_of(item: Stranded) -> str:
+    """Say what becomes of a VM or a volume."""
+    return f"cannot continue: {item.problem}" if item.problem else f"continues {_source(asdict(item))}"
+
+
+def wait_until_back(cli: Cli, recovery: StrandedRecovery, items: Sequence[Stranded], timeout_s: float) -> dict[str, str]:
+    """Show the progress, and return the states of the VMs that are not back in time, by name."""
     started_s, before = time.monotonic(), dict[str, str]()
     with Progress(cli.out) as progress:
         for late in recovery.wait(items):

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from formation.apps.deploy.removal import Removal
     from formation.apps.engine.session import AppSession
     from formation.apps.engine.urls import Endpoint
+    from formation.apps.project.writing import WrittenProject
     from formation.apps.status.app_status import AppStatus
     from formation.apps.status.logs import LogLine
     from formation.apps.updates.outdated import TagStatus
@@ -331,6 +332,20 @@ class Apps:
         session = self._session(name)
         return remove(session, prepare_removal(session, volumes=volumes), yes=yes, timeout_s=timeout_s, on_progress=on_progress)
 
+    def write_files(self, name: str, directory: StrPath | None = None, *, release: int | None = None) -> WrittenProject:
+        """Write the files that a release was made from: by default those of the one in use, to their original places.
+
+        Raises:
+          NotFoundError: the release has kept no files.
+          ConflictError: an existing file differs. Nothing was written.
+        """
+        from formation.apps.project.storage import fetch_project, find_release
+        from formation.apps.project.writing import Layout
+
+        session = self._session(name)
+        project = fetch_project(session, find_release(session, release))
+        return Layout(project, None if directory is None else Path(directory)).write()
+
     def allow(self, name: str, *permissions: str, account: str = "") -> ShownAccess:
         """Give an app permissions, such as `lan` or `host:11434`. A node's operator names another owner with `account`."""
         from formation.apps.access.permissions import change_access
@@ -557,9 +572,13 @@ class Apps:
     ) -> Restoration:
         """Restore an app, and wait until its services are healthy and have all their data. The arguments are as for `apply`."""
         from formation.apps.backups.restore import Restore
+        from formation.apps.recovery.app_settings import restore_with_settings
 
         if plan.questions and not yes:
             raise UsageError(f"{'; '.join(plan.questions)}; nothing was changed", hint="confirm it with yes=True")
+        if plan.objection is not None:
+            raise plan.objection
+        plan = plan if yes else plan.unconfirmed()
         session = self._session(plan.name)
         report = Reporter(on_progress)
 
@@ -568,7 +587,7 @@ class Apps:
                 report("note", each.service, each.url)
 
         restore = Restore(session, plan, report, timeout_s)
-        done = self._deployment(session, restore.run(report_urls), has_changed=True)
+        done = self._deployment(session, restore_with_settings(session, restore, report, report_urls), has_changed=True)
         return Restoration(
             name=done.name,
             release=done.release,

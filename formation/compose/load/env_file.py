@@ -43,6 +43,7 @@ def read_env_file(
     except UsageError as exc:
         report.error(named_at, exc.message, exc.hint)
         return {}
+    report.note_read(path, text)
     report.spend(named_at, count=1 + len(earlier) + text.count("\n") + text.count("\\"), size_bytes=len(text))
     return _parse_raw(text, path, variables, report) if is_raw else _parse(text, path, variables, earlier, report)
 

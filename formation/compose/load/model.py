@@ -32,6 +32,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -140,6 +141,10 @@ class Project:
     """The paths that the files name, other than in mounts, and whose content can reach an active service."""
     is_confined: bool = False
     """It may use no path outside `directory`."""
+    read_files: Mapping[Path, bytes] = field(default_factory=dict, repr=False)
+    """As in `Report`."""
+    inactive_paths: tuple[Path, ...] = ()
+    """Like `named_paths`, for the inactive services."""
 
     def check_path(self, path: Path, location: Location) -> None:
         """Raise `ComposeError` for a path that the project may not look at."""
@@ -182,6 +187,8 @@ class Report:
     warnings: list[Finding] = field(default_factory=list)
     root: Path | None = None
     """If it is set, the project may use no path outside this directory."""
+    read_files: dict[Path, bytes] = field(default_factory=dict, repr=False)
+    """The content of each file, from the moment when it was read."""
     _value_count: int = 0
     _text_size_bytes: int = 0
 
@@ -189,6 +196,14 @@ class Report:
         """Raise `ComposeError` for a path outside `root`."""
         if self.root is not None and not Path(os.path.realpath(path)).is_relative_to(os.path.realpath(self.root)):
             raise self.fatal(location, f"{path} is outside the project", CONFINED_HINT)
+
+    def note_read(self, path: Path, text: str) -> None:
+        """Keep a file as it is stored, with its line ends and encoding. A pipe cannot be read again."""
+        content = text.encode(errors="surrogateescape")
+        with suppress(OSError):
+            if path.is_absolute() and path.is_file():
+                content = path.read_bytes()
+        self.read_files.setdefault(path, content)
 
     def spend(self, location: Location, *, count: int = 1, size_bytes: int = 0) -> None:
         """Account for values and text that are made or read. Raises `ComposeError` once the budget is used up."""

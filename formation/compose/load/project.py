@@ -86,17 +86,21 @@ def load_project(
     named_paths = assembler.named_paths.union(*(_named_paths(service, model) for service in selected.values() if interpolates))
     # It may be a link.
     named_paths.update(() if env_files else default_env_files(sources.directory, environ))
+    inactive = {key: service for key, service in section.entries.items() if key not in active}
+    inactive_paths = {path for service in inactive.values() if interpolates for path in _named_paths(service, model)}
     return Project(
         name=name,
         has_default_name=not chosen,
         directory=sources.directory,
         files=sources.files,
         model=model.with_value(entries),
-        inactive_services={key: service for key, service in section.entries.items() if key not in active},
+        inactive_services=inactive,
         environment=variables,
         named_paths=tuple(sorted(named_paths)),
         warnings=_distinct(report.warnings),
         is_confined=is_confined,
+        read_files=report.read_files,
+        inactive_paths=tuple(sorted(inactive_paths)),
     )
 
 

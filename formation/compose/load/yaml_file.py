@@ -67,6 +67,7 @@ def read_documents(path: Path, report: Report, *, named_at: Location | None = No
         text = read_user_text(None if path == STDIN else path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint="name a Compose file")
     except UsageError as exc:
         raise report.fatal(named_at or Location(path, 0), exc.message, exc.hint) from None
+    report.note_read(path, text)
     return parse_documents(text, path, report)
 
 

@@ -137,6 +137,17 @@ class AppConcluded(AppEvent, frozen=True, kw_only=True):
     reason: Annotated[str, msgspec.Meta(max_length=REASON_LENGTH_MAX)] = ""
 
 
+class AppProjectKept(AppEvent, frozen=True, kw_only=True):
+    """The owner names the encrypted files of one of an app's releases."""
+
+    verb = "app.project_kept"
+    since: ClassVar[str] = "0.5.0"
+
+    number: Number
+    project: Annotated[str, msgspec.Meta(pattern=r"\Asha256:[0-9a-f]{64}\Z")]
+    """The digest of the secrets that contain them."""
+
+
 class AppRemoved(AppEvent, frozen=True, kw_only=True):
     """The owner deletes an app's record and releases. Its VMs and volumes are not affected."""
 
@@ -146,7 +157,7 @@ class AppRemoved(AppEvent, frozen=True, kw_only=True):
     """The newest release that the owner knows. The event is void if there is a newer one."""
 
 
-APP_EVENT_TYPES: tuple[type[Event], ...] = (AppReleased, AppConcluded, AppRemoved)
+APP_EVENT_TYPES: tuple[type[Event], ...] = (AppReleased, AppConcluded, AppProjectKept, AppRemoved)
 
 
 def release_event(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from enum import StrEnum
 from itertools import groupby
 from typing import Annotated
 
@@ -19,6 +20,16 @@ ENTRY_COUNT_MAX = 128
 # A node that has missed more removals than this may bring the oldest entries back.
 REMOVAL_COUNT_MAX = 256
 COUNTER_MAX = 1 << 53
+
+
+class Kind(StrEnum):
+    """The kinds that this version writes. A later one may send others."""
+
+    ACCESS = "access"
+    DASHBOARD = "dashboard"
+    DESTINATION = "destination"
+    LOGIN = "login"
+    NOTICE = "notice"
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

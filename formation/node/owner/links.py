@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from formation.node.owner.entries import Kind
 from formation.node.owner.settings import OwnerSettings
 
-_KIND = "dashboard"
+_KIND = Kind.DASHBOARD
 
 
 async def set_dashboard_address(owners: OwnerSettings, account: str, address: str) -> None:

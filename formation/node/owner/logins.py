@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
-from formation.core.crypto.registry_login import ANONYMOUS, AppLogins, RegistryLogin, parse_login
+from formation.core.crypto.registry_login import ANONYMOUS, AppLogins, Credentials, RegistryLogin, parse_login
 from formation.core.ids import check_label
+from formation.node.owner.entries import Kind
 from formation.node.owner.settings import OwnerSettings
 
-_KIND = "login"
+_KIND = Kind.LOGIN
 
 
 async def store_logins(owners: OwnerSettings, account: str, wanted: AppLogins) -> None:
@@ -21,6 +22,12 @@ async def store_logins(owners: OwnerSettings, account: str, wanted: AppLogins) -
         value = msgspec.json.encode(RegistryLogin(repository.partition("/")[0], credentials))
         if credentials != ANONYMOUS and value != stored.get(prefix + repository):
             await owners.put(account, _KIND, prefix + repository, value)
+
+
+def stored_logins(owners: OwnerSettings, account: str, app: str) -> dict[str, Credentials]:
+    """Return all of an app's logins, by HOST/REPOSITORY."""
+    stored = owners.get(account, _KIND).items()
+    return {name.partition(" ")[2]: parse_login(value).credentials for name, value in stored if name.startswith(f"{app} ")}
 
 
 def stored_login(owners: OwnerSettings, account: str, *, app: str, repository: str) -> RegistryLogin | None:

@@ -26,7 +26,7 @@ from formation.core.errors import DeniedError, FormationError, HostError, UsageE
 from formation.core.files.atomic_write import disk_errors, replace_durably
 from formation.core.files.formats import UnreadableFileError, encode_file, read_file, read_list
 from formation.core.ids import NodeId
-from formation.node.owner.entries import Entry, merged, values_of, written
+from formation.node.owner.entries import Entry, Kind, merged, values_of, written
 from formation.node.owner.problem import Problem
 from formation.p2p.service import P2pService
 from formation.state.service import StateService
@@ -102,7 +102,7 @@ class OwnerSettings:
         known = {account for account, owner in self._owners.items() if peer in owner.peers}
         return known | {proof.account for proof in proofs if self.is_valid(proof, peer)}
 
-    def get(self, account: str, kind: str) -> dict[str, bytes]:
+    def get(self, account: str, kind: Kind) -> dict[str, bytes]:
         """Return an account's documents of one kind, by name."""
         return values_of(self._owners[account].entries, kind) if account in self.accounts() else {}
 
@@ -142,7 +142,7 @@ class OwnerSettings:
         await self._sync(account)
         await self._save()
 
-    async def put(self, account: str, kind: str, name: str, value: bytes | None) -> None:
+    async def put(self, account: str, kind: Kind, name: str, value: bytes | None) -> None:
         """Store an owner's document durably, or remove it with None, and pass that on to the owner's reachable nodes.
 
         Raises:
@@ -150,18 +150,18 @@ class OwnerSettings:
         """
         async with self._lock:
             owner = self._owners[account]
-            owners = self._owners | {account: replace(owner, entries=written(owner.entries, kind, {name: value}))}
+            owners = self._owners | {account: replace(owner, entries=written(owner.entries, str(kind), {name: value}))}
             with trio.CancelScope(shield=True):
                 await self._write(owners)
             self._owners = owners
         self.on_change()
         await self._sync(account)
 
-    async def note(self, account: str, kind: str, changes: Mapping[str, bytes | None]) -> None:
+    async def note(self, account: str, kind: Kind, changes: Mapping[str, bytes | None]) -> None:
         """Like `put`, but on a full disk the changes take effect anyway, and are saved later."""
         async with self._lock:
             owner = self._owners[account]
-            self._owners[account] = replace(owner, entries=written(owner.entries, kind, changes))
+            self._owners[account] = replace(owner, entries=written(owner.entries, str(kind), changes))
         await self._save()
         await self._sync(account)
 

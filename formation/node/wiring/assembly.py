@@ -163,5 +163,6 @@ def assemble(
     )
     for feature in list_features(node):
         node.add(feature)
+        node.targets.settings_sources += feature.settings
     node.add(api_feature(local, key, node.make_api(), network.devices))
     return node

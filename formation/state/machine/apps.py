@@ -7,6 +7,8 @@
 4. The newest `RELEASE_COUNT_MAX` releases are kept. If the last one that was applied is older, it replaces the oldest of them.
 5. A release of a client before version 0.4.0 is stored with the app's layout. `app_records` reads it as it runs in that.
 6. Only an app's first release can be amended, and only until it is concluded. So what a revert goes back to never changes.
+7. A rollback and an unattended update get the project files of the release that they start from. The owner may name other files
+   for any kept release, and rule 1 does not apply to that.
 
 `check` raises errors with hints, for the node that accepts an intent. The same checks give the void reasons.
 """
@@ -26,6 +28,7 @@ from formation.core.errors import ConflictError, DecodeError, FormationError, No
 from formation.core.event.apps import (
     AppConcluded,
     AppEvent,
+    AppProjectKept,
     AppReleased,
     AppRemoved,
     ReleaseContent,
@@ -38,7 +41,7 @@ from formation.state.machine.quota import Quotas
 from formation.state.machine.volumes.records import Volumes
 
 _APP_CHARGE_BYTES = 2048
-# Includes the longest reason, so that a full quota never prevents a conclusion.
+# Includes the digest of its project and the longest reason, so that a full quota never prevents a conclusion.
 _RELEASE_CHARGE_BYTES = 256 + 4 * REASON_LENGTH_MAX
 _VOLUME_CHARGE_BYTES = 80
 # Their ids fit in the app's own charge. Older ones stay until the owner deletes them.
@@ -57,6 +60,7 @@ class StoredRelease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     reason: str = ""
     layout: Layout | UnsetType = UNSET
     is_unattended: bool | UnsetType = UNSET
+    project: str | UnsetType = UNSET
 
 
 class StoredApp(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -133,6 +137,10 @@ class Apps:
         """Raise `FormationError` if an account's event would break these rules."""
         name = check_label(event.name, what="app")
         app = self._apps.get(f"{owner}/{name}")
+        if isinstance(event, AppProjectKept):
+            if all(each.number != event.number for each in self.stored_releases(owner, name)):
+                raise NotFoundError(f"app {name} has no release {event.number}", hint=f"formation app history {name}")
+            return
         assert isinstance(event, AppReleased | AppConcluded | AppRemoved)
         known = event.number if isinstance(event, AppConcluded) else event.after
         if app is None and not isinstance(event, AppReleased):
@@ -174,7 +182,8 @@ class Apps:
         before, after = self._apps.get(app_id), None
         if isinstance(event, AppReleased):
             releases = _with_release(() if before is None else before.releases, event, now_ms, self.layout_for(event, owner))
-            releases = (*releases[:-1], replace(releases[-1], is_unattended=is_unattended or UNSET))
+            project = _inherited_project(before or _NO_APP, event, is_unattended=is_unattended)
+            releases = (*releases[:-1], replace(releases[-1], is_unattended=is_unattended or UNSET, project=project))
             volumes = self._volumes_after(before, event, owner)
             after = replace(before or _NO_APP, releases=releases, volumes=volumes, former_layout=UNSET)
         elif isinstance(event, AppConcluded):
@@ -183,6 +192,10 @@ class Apps:
             after = replace(before, releases=(*before.releases[:-1], concluded))
             if event.outcome is Outcome.REMOVED:
                 after = replace(after, former_layout=self._find_layout(owner, event.name) or UNSET)
+        elif isinstance(event, AppProjectKept):
+            assert before is not None
+            kept = (replace(each, project=event.project) if each.number == event.number else each for each in before.releases)
+            after = replace(before, releases=tuple(kept))
         objects = 0
         if after is not None:
             objects += 1
@@ -222,6 +235,13 @@ def _check_outcome(name: str, release: StoredRelease, outcome: Outcome) -> None:
             f"another command has changed app {name}: release {release.number} is now {release.outcome.value}",
             hint=f"formation app history {name}",
         )
+
+
+def _inherited_project(app: StoredApp, event: AppReleased, *, is_unattended: bool) -> str | UnsetType:
+    for release in reversed(app.releases):
+        if release.number == event.rollback_of or (is_unattended and release.outcome is Outcome.APPLIED):
+            return release.project
+    return UNSET
 
 
 def _with_release(
@@ -276,5 +296,6 @@ def decode_release(release: StoredRelease) -> AppRelease:
         reason=reason,
         rollback_of=release.rollback_of,
         is_unattended=release.is_unattended,
+        project=release.project,
         **asdict(content),
     )

@@ -65,6 +65,11 @@ async def recover_cluster(world, user, index, **request):
 
     if not await user._run("cluster recover", command, at=index):
         world.checks.fail("returns", "cluster recover failed")
+    await restart_in_successor(world, index)
+
+
+async def restart_in_successor(world, index):
+    """Do what a node's process does by itself."""
     await world.kill(index)
     directory = world.folder / f"n{index}"
     (directory / "network.toml").write_text(world.manifest.to_toml())

@@ -1,4 +1,4 @@
-"""The file with a node's domains and their credentials. Nothing in it enters the replicated state or leaves the node."""
+"""The file with a node's domains and their credentials. They leave the node only in their owner's encrypted backups."""
 
 from __future__ import annotations
 

@@ -34,4 +34,5 @@ def access_feature(
         ],
         routes=AccessApi(local, owners, net.access, lan, store, keeper, publisher.publish).routes(),
         problems=[store.problems],
+        settings=[store.add_settings],
     )

@@ -21,9 +21,11 @@ from formation.core.errors import FormationError, HostError, UsageError
 from formation.core.event.apps import AppRemoved
 from formation.core.files.atomic_write import disk_errors, replace_durably
 from formation.core.files.formats import UnreadableFileError, encode_file, read_list
+from formation.core.model.saved_settings import SavedSettings
 from formation.core.model.workload.host.access import is_device
 from formation.net.access import AllowedAccess
 from formation.node.features.access.grants import Grant, read_shared, understood, with_allowed, with_denied
+from formation.node.owner.entries import Kind
 from formation.node.owner.problem import Problem
 from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.local import LocalNode
@@ -31,7 +33,7 @@ from formation.state.service import ChangeFilter, Gap, Level
 
 log = structlog.get_logger(__name__)
 
-KIND = "access"
+KIND = Kind.ACCESS
 FILE_NAME = "access.json"
 # As many as an owner's settings can have.
 APP_COUNT_MAX = 128
@@ -75,6 +77,11 @@ class AccessStore:
         for grant in self._grants((owner, app)):
             denied.update(grant.denied)
         return sorted(denied)
+
+    def add_settings(self, saved: SavedSettings, owner: str, app: str) -> SavedSettings:
+        """Add an app's permissions to a backup."""
+        allowed = self._access.by_app.get((owner, app), ())
+        return replace(saved, allowed=tuple(sorted(allowed)), denied=tuple(self.denied(owner, app)))
 
     async def change(
         self, owner: str, app: str, *, allow: Collection[str], deny: Collection[str], is_reset: bool, user: int | None

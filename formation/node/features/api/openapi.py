@@ -68,6 +68,7 @@ PARAMETERS: dict[str, tuple[Any, str]] = {
     "platform": (str, "`linux/amd64` or `linux/arm64`."),
     "space": (str, "Kind of claim."),
     "streams": (Flag, "Prefix each line of a container with its timestamp, and `stdout` or `stderr`."),
+    "release": (int, "The number of one of the app's releases."),
     "tail": (Annotated[int, msgspec.Meta(ge=0, le=10_000)], "Number of lines to return from the end of the log."),
     "timestamps": (Flag, "Prefix each line with its timestamp."),
     "to": (str, "Destination VM or node, by id or name."),

@@ -7,12 +7,13 @@ from msgspec.structs import replace
 
 from formation.api.apps import GET_APP, LIST_APPS, ShownApp
 from formation.api.records import AppRecordJson
-from formation.core.app import AppRecord, AppRelease, is_file_server, to_older_service, without_newer_fields
+from formation.core.app import AppRecord, AppRelease, is_file_server, to_older_service, without_newer_fields, without_project
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.spec import VOLUME_COUNT_MAX
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.legacy.separate_view import separate_view, separated_release
 from formation.node.queries.local import LocalNode
+from formation.releases import Capability
 
 
 class AppRecords:
@@ -55,6 +56,8 @@ class AppRecords:
             view = separate_view(self._local, app)
             app = replace(app, releases=view.releases if view else tuple(_repeatable(app.name, each) for each in app.releases))
             app = replace(app, releases=tuple(map(without_newer_fields, app.releases)))
+        if request.is_own_client and not Capability.PROJECT_FILES.is_in(request.client_version):
+            app = replace(app, releases=tuple(map(without_project, app.releases)))
         record: AppRecordJson = msgspec.to_builtins(app)
         return {**record, "app_id": f"{app.owner}/{app.name}"}
 

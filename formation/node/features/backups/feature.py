@@ -21,9 +21,12 @@ from formation.node.features.backups.points.extracts import Extracts
 from formation.node.features.backups.points.imports import PointImports
 from formation.node.features.backups.points.keys_api import BackupKeysApi
 from formation.node.features.backups.points.records import BackupRecords
+from formation.node.features.backups.project_api import ProjectApi
 from formation.node.features.backups.targets.api import TargetApi
 from formation.node.features.backups.targets.restore_api import RestoreApi
+from formation.node.features.backups.targets.saved_settings import add_replicated_settings
 from formation.node.features.backups.targets.service import BackupTargets
+from formation.node.features.backups.unfinished import interrupted_restores, unfinished_recoveries
 from formation.node.http.route import ApiRoute, job_route, json_route
 from formation.node.queries.local import LocalNode
 from formation.pack.service import PackService
@@ -75,8 +78,15 @@ def backup_targets_feature(
         routes=[
             *TargetApi(local, targets).routes(),
             *RestoreApi(local, copies, disk_sets, pack, imports, targets).routes(),
+            *ProjectApi(local, targets.sources).routes(),
             *FolderTaskApi(local, folder_tasks).routes(),
             *DrillApi(local, targets, DrillDisks(local, copies, disk_sets, targets.transfers), host_folders).routes(),
         ],
-        problems=[targets.problems, partial(drill_problems, local, targets)],
+        problems=[
+            targets.problems,
+            partial(drill_problems, local, targets),
+            partial(interrupted_restores, local),
+            partial(unfinished_recoveries, local),
+        ],
+        settings=[partial(add_replicated_settings, local)],
     )

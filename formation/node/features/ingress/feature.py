@@ -6,7 +6,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
+import msgspec
+
 from formation.core.clock import NS_PER_S
+from formation.core.model.saved_settings import SavedDomain, SavedSettings
 from formation.net.ingress.certificates import validity_of
 from formation.net.ingress.service import IngressService
 from formation.net.rotation.watcher import Watcher
@@ -35,8 +38,18 @@ def ingress_feature(
         port_tasks=[Service("ingress", partial(_serve, local, ingress, rotation))],
         routes=(*api.routes(), *DomainsApi(local, ingress, owners).routes()),
         problems=[partial(_ingress, local, ingress)],
+        settings=[partial(_add_domains, ingress)],
         metrics=[partial(_put_ingress, ingress)],
     )
+
+
+def _add_domains(ingress: IngressService, saved: SavedSettings, account: str, _app: str) -> SavedSettings:
+    domains = tuple(
+        SavedDomain(name=each.name, provider=each.provider, credentials=each.credentials, sets_address=bool(each.address))
+        for each in ingress.domains.all()
+        if each.account == account
+    )
+    return msgspec.structs.replace(saved, domains=domains)
 
 
 async def _serve(local: LocalNode, ingress: IngressService, rotation: Watcher, *, task_status: TaskStatus[None]) -> None:

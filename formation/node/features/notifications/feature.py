@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+from msgspec.structs import replace
+
+from formation.core.model.saved_settings import SavedDestination, SavedSettings
 from formation.node.feature import Feature
 from formation.node.features.notifications.api import OwnerApi
 from formation.node.features.notifications.notifier import Notifier
+from formation.node.owner.logins import stored_logins
 from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.local import LocalNode
 from formation.supervision import Task
@@ -17,4 +23,13 @@ def notifications_feature(local: LocalNode, owners: OwnerSettings, notifier: Not
         tasks=[Task("owner settings", owners.run), Task("notifications", notifier.run)],
         routes=OwnerApi(local, owners, notifier).routes(),
         problems=[owners.problems, notifier.problems],
+        settings=[partial(_add_settings, owners, notifier)],
     )
+
+
+def _add_settings(owners: OwnerSettings, notifier: Notifier, saved: SavedSettings, account: str, app: str) -> SavedSettings:
+    destinations = tuple(
+        SavedDestination(name=name, url=each.url, is_heartbeat=each.is_heartbeat)
+        for name, each in notifier.destinations(account).items()
+    )
+    return replace(saved, destinations=destinations, logins=stored_logins(owners, account, app))

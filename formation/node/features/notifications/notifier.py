@@ -17,6 +17,7 @@ from formation.core.codec import decode, encode, sha256
 from formation.core.errors import ConflictError, DecodeError, NotFoundError, UsageError
 from formation.core.ids import NodeId
 from formation.node.features.notifications.notices import Notice, Reporter, compose
+from formation.node.owner.entries import Kind
 from formation.node.owner.links import dashboard_address
 from formation.node.owner.problem import NEWS, QUIET_S_MIN, Problem, Problems
 from formation.node.owner.sender import Call, send
@@ -41,7 +42,7 @@ DESTINATION_COUNT_MAX = 8
 URL_SIZE_MAX_BYTES = 4096
 _URL = re.compile(r"([A-Za-z0-9]{1,20})://.+")
 _URL_HINT = "examples: ntfys://ntfy.sh/TOPIC, mailtos://USER:PASSWORD@example.com, jsons://HOST/PATH for a webhook"
-_DESTINATIONS, _NOTICES = "destination", "notice"
+_DESTINATIONS, _NOTICES = Kind.DESTINATION, Kind.NOTICE
 
 T = TypeVar("T")
 
@@ -249,7 +250,7 @@ class Notifier:
         away = recent.keys() - reachable
         return Reporter(node_id=self._node_id, name=self._name, nodes=nodes, reachable=reachable, briefly_away=away)
 
-    def _read(self, account: str, kind: str, type_: type[T]) -> dict[str, T]:
+    def _read(self, account: str, kind: Kind, type_: type[T]) -> dict[str, T]:
         found = {}
         for name, value in self._owners.get(account, kind).items():
             # A node of a later version may have written it.

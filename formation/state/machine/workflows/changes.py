@@ -17,7 +17,7 @@ from formation.core.event import (
     VmDeleted,
     VmRequested,
 )
-from formation.core.event.apps import AppConcluded, AppReleased, AppRemoved
+from formation.core.event.apps import AppConcluded, AppProjectKept, AppReleased, AppRemoved
 from formation.core.event.volumes import VolumeCreated, VolumeDeleted, VolumeKept, VolumesRestored
 from formation.core.event.workflows import event_fact
 from formation.core.model.activity import KEY_PREFIX, release_key, restore_key
@@ -56,7 +56,7 @@ def describe_missing(missing: Needs) -> str:
 def needs_of(own: Inventory, app: str, event: Event, object_id: str) -> Needs:
     """Return what an event needs as a step of a release or a removal of an app."""
     match event:
-        case AppReleased() | AppRemoved() | VolumesRestored():
+        case AppReleased() | AppProjectKept() | AppRemoved() | VolumesRestored():
             return {event_fact(event)}
         case AppConcluded() if event.name == app:
             return {fact(Aspect.REMOVAL)} if event.outcome is Outcome.REMOVED else _NOTHING

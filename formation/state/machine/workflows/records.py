@@ -22,7 +22,7 @@ from formation.core.app import Outcome
 from formation.core.codec import encode
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UsageError
 from formation.core.event import Event
-from formation.core.event.apps import AppConcluded, AppEvent, AppRemoved
+from formation.core.event.apps import AppConcluded, AppEvent, AppProjectKept, AppRemoved
 from formation.core.event.workflows import (
     WorkflowClaimed,
     WorkflowEnded,
@@ -170,6 +170,8 @@ class Workflows:
 
     def follow_app(self, event: AppEvent, owner: str, key: bytes) -> None:
         """Apply rules 3 and 6 after an app's event that was signed with `key`."""
+        if isinstance(event, AppProjectKept):
+            return
         change, update = self.get(owner, change_name(event.name)), self.get(owner, update_name(event.name))
         if isinstance(event, AppConcluded) and event.outcome is not Outcome.REMOVED:
             if change is not None and change.key == key and event.outcome is Outcome.APPLIED:

@@ -18,6 +18,7 @@ from formation.core.event.apps import (
     PACKED_SIZE_MAX_BYTES,
     RELEASE_VOLUME_COUNT_MAX,
     AppConcluded,
+    AppProjectKept,
     AppReleased,
     AppRemoved,
     release_event,
@@ -92,6 +93,22 @@ class Shop(CopiedVm):
 @pytest.fixture
 def shop():
     return Shop()
+
+
+def test_a_release_keeps_its_project_and_a_rollback_inherits_it(shop):
+    first, second = (f"sha256:{digit * 64}" for digit in "12")
+    assert "version 0.5.0" in shop.send(AppProjectKept(name="shop", number=1, project=first))
+    for index in range(4):
+        shop.chain.height(word(replace(ADVERTISEMENT, version="0.5.0", labels={}), node_id(index), author=index))
+    assert "has no release 1" in shop.send(AppProjectKept(name="shop", number=1, project=first))
+    for after in (0, 1):
+        assert not shop.release(after)
+    assert not shop.send(AppProjectKept(name="shop", number=1, project=first))
+    assert not shop.send(AppProjectKept(name="shop", number=2, project=second))
+    assert shop.send(AppProjectKept(name="shop", number=2, project=first), user=1)
+    assert not shop.release(2, rollback_of=1)
+    assert not shop.release(3)
+    assert [release.project or None for release in shop.app.releases] == [first, second, first, None]
 
 
 def test_only_an_unfinished_first_release_can_be_amended(shop):

@@ -7,11 +7,12 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 
-from formation.backup.target.record import AppBackup, ImageFiles
+from formation.backup.target.record import AppBackup, ImageFiles, SavedTarget
 from formation.backup.target.repository import Repository
 from formation.core.app import AppRecord, AppRelease, release_in_use, succeeded_jobs
-from formation.core.errors import ConflictError
+from formation.core.errors import ConflictError, UnavailableError
 from formation.core.intent import TIME_MS_MAX
+from formation.core.model.saved_settings import SavedSettings
 from formation.node.features.backups.capture.coordinator import with_retries
 from formation.node.features.backups.folders.saving import save_folders
 from formation.node.features.backups.points.export import bundle_image
@@ -39,6 +40,8 @@ class Contents:
     sources: Sources
     target: StoredTarget
     app: AppRecord
+    settings: SavedSettings
+    saved_targets: tuple[SavedTarget, ...]
     is_requested: bool
     report: Callable[..., None]
     """Takes an activity, and optionally the bytes done and their total."""
@@ -66,6 +69,12 @@ class Contents:
         secrets = {
             each.spec.secrets: await self.sources.secrets(app.owner, each) for each in release.services if each.spec.secrets
         }
+        project_warnings = []
+        if release.project:
+            try:
+                secrets[release.project] = await self.sources.project(app.owner, release.project)
+            except UnavailableError:
+                project_warnings.append("it lacks the app's Compose files, which no reachable node has; run formation up")
         images = await self._send_images(connection, repository, release)
         self.report("reading its volumes for")
         mounted = set(chain.from_iterable(service.spec.named_volumes for service in release.services))
@@ -86,8 +95,10 @@ class Contents:
             images=images,
             secrets=secrets,
             folders=folders,
-            warnings=(*sent.warnings, *folder_warnings),
+            warnings=(*sent.warnings, *folder_warnings, *project_warnings),
             pause_ms=sent.pause_ms,
+            settings=self.settings,
+            targets=self.saved_targets,
         )
 
     def _release_in_use(self) -> tuple[AppRelease, tuple[str, ...]]:

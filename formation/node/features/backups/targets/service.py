@@ -27,11 +27,13 @@ from formation.core.files.atomic_write import replace_durably, sync_directory
 from formation.core.files.formats import encode_file, read_file
 from formation.core.ids import NodeId
 from formation.core.model.copies import RESTORING, CopyStatus
+from formation.core.model.saved_settings import SavedSettings, SettingsSource
 from formation.node.features.backups.access import check_permit, target_nodes
 from formation.node.features.backups.capture.coordinator import members_of
 from formation.node.features.backups.targets.connection import Connection
 from formation.node.features.backups.targets.entry import Entry
 from formation.node.features.backups.targets.remote import AwayError, Sent, request_backup, serve_backups
+from formation.node.features.backups.targets.saved_settings import saved_target
 from formation.node.features.backups.targets.settings import StoredTarget, is_due, target_id
 from formation.node.features.backups.targets.sources import Sources
 from formation.node.features.backups.targets.transfers import Transfers
@@ -71,12 +73,14 @@ class BackupTargets:
         self._disk_sets = disk_sets
         self._host_folders = host_folders
         self._pack = pack
-        self._sources = Sources(local, copies)
+        self.sources = Sources(local, copies)
+        self.settings_sources: list[SettingsSource] = []
+        """Those of all features."""
         self._folder = local.settings.data_dir / TARGETS_FOLDER
         self._entries: dict[str, Entry] = {}
         self._unreadable: dict[str, Problem] = {}
         self._orphans: list[Problem] = []
-        self._repairs = Repairs(local, self._sources, self._entry)
+        self._repairs = Repairs(local, self.sources, self._entry)
         self._changing = trio.Lock()
         self.transfers = Transfers(
             local.settings.data_dir, copies, lambda account: [each.access for each in self._targets_of(account)]
@@ -256,9 +260,23 @@ class BackupTargets:
         return [vm.status.copy for vm in placed if vm.status.copy.activity == RESTORING]
 
     async def _upload(self, visit: Visit, app: AppRecord, *, is_requested: bool) -> Sent:
+        targets = self._targets_of(app.owner)
         return await Upload(
-            visit=visit, pack=self._pack, sources=self._sources, repairs=self._repairs, app=app, is_requested=is_requested
+            visit=visit,
+            pack=self._pack,
+            sources=self.sources,
+            repairs=self._repairs,
+            app=app,
+            settings=self._settings(app),
+            saved_targets=tuple(saved_target(self._local, each, has_record=each.id == visit.target.id) for each in targets),
+            is_requested=is_requested,
         ).run()
+
+    def _settings(self, app: AppRecord) -> SavedSettings:
+        saved = SavedSettings()
+        for add_part in self.settings_sources:
+            saved = add_part(saved, app.owner, app.name)
+        return saved
 
     async def _sweep(self, entry: Entry) -> None:
         try:

@@ -1,7 +1,7 @@
 """Gets what a backup needs from whichever nodes have it: secrets, the objects of points, and the points of older nodes.
 
 A node that has one of an account's targets may request these on `/formation/backup-source/1`. It gets only what is encrypted
-for the owner.
+for the owner. Any member may request a project's files, because their owner reads them through any node.
 """
 
 from __future__ import annotations
@@ -67,11 +67,19 @@ class Sources:
         view, spec = self._local.state.view, service.spec
         own = (vm.placement.node_id for vm in view.vms() if vm.placement and (vm.owner, vm.spec.app) == (owner, spec.app))
         nodes = (self._local.node_id, *own, *(spec.only_on or (node.node_id for node in view.nodes())))
+        return await self._first_secrets(nodes, owner, spec.secrets, what=f"the secrets of service {service.name}")
+
+    async def project(self, owner: str, digest: str) -> tuple[bytes, ...]:
+        """Return a release's project files in the same form."""
+        nodes = (self._local.node_id, *(node.node_id for node in self._local.state.view.nodes()))
+        return await self._first_secrets(nodes, owner, digest, what="its project files")
+
+    async def _first_secrets(self, nodes: Sequence[str], owner: str, digest: str, *, what: str) -> tuple[bytes, ...]:
         for node_id in list(dict.fromkeys(nodes))[:QUERIED_COUNT_MAX]:
             with suppress(FormationError):
-                response = await self._request(node_id, SourceRequest("secrets", owner, spec.secrets), SECRETS_TIMEOUT_S)
+                response = await self._request(node_id, SourceRequest("secrets", owner, digest), SECRETS_TIMEOUT_S)
                 return decode(response, tuple[bytes, ...])
-        raise UnavailableError(f"no reachable node has the secrets of service {service.name}", hint="formation node list")
+        raise UnavailableError(f"no reachable node has {what}", hint="formation node list")
 
     async def objects(self, set_id: str, ids: Sequence[bytes]) -> dict[bytes, bytes]:
         """Return verified objects of a set, or raise `NotFoundError`. The caller has pinned their tree."""
@@ -111,11 +119,16 @@ class Sources:
         request = decode(raw, SourceRequest)
 
         def authorize() -> None:
-            if not has_target(self._local, caller, request.owner):
+            if not (has_target(self._local, caller, request.owner) or self._may_read_project(caller, request)):
                 raise DeniedError("the cluster does not know this target", hint="run formation backup target add again")
 
         await self._local.state.checked(authorize)
         return await self._respond(request)
+
+    def _may_read_project(self, caller: NodeId, request: SourceRequest) -> bool:
+        view = self._local.state.view
+        projects = (release.project for app in view.apps() if app.owner == request.owner for release in app.releases)
+        return request.kind == "secrets" and view.may_write(caller) and request.subject in projects
 
     async def _respond(self, request: SourceRequest) -> bytes:
         view, copies = self._local.state.view, self._copies

@@ -12,11 +12,12 @@ import structlog
 
 from formation.apps.planning.origins import text_about
 from formation.backup.target.pack import PACK_SIZE_BYTES
-from formation.backup.target.record import AppBackup, SavedFolder
+from formation.backup.target.record import AppBackup, SavedFolder, SavedTarget
 from formation.backup.target.storage import AbsentTargetError, TargetFullError
 from formation.backup.target.watch import SilentTargetError
 from formation.core.app import AppRecord
 from formation.core.errors import FormationError
+from formation.core.model.saved_settings import SavedSettings
 from formation.core.units import MIB
 from formation.node.features.backups.capture.coordinator import members_of
 from formation.node.features.backups.folders.upkeep import folder_failure
@@ -56,6 +57,8 @@ class Upload:
     sources: Sources
     repairs: Repairs
     app: AppRecord
+    settings: SavedSettings
+    saved_targets: tuple[SavedTarget, ...]
     is_requested: bool
     _sent_bytes: int = 0
     _committed: AppBackup | None = None
@@ -168,6 +171,8 @@ class Upload:
                 sources=self.sources,
                 target=visit.target,
                 app=app,
+                settings=self.settings,
+                saved_targets=self.saved_targets,
                 is_requested=self.is_requested,
                 report=self._report,
             )

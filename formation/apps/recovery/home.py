@@ -1,0 +1,255 @@
+"""Plans and carries out the return of a home from the backups at one target.
+
+Rules:
+1. An app that has its data in this cluster keeps that, whatever the backup has.
+2. Nothing is done that was not shown. If a later plan of an app has another question, that app is left to its owner.
+3. A failure does not hold up the rest. What is not back stays among the account's entries of `core.model.recovery`.
+4. A later recovery of the same machine takes up only those entries. Its owner may have removed anything else on purpose.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+
+from formation.apps.backups.catalog import Found, Source
+from formation.apps.backups.choice import unfinished
+from formation.apps.backups.plan import RestorePlan, plan_restore
+from formation.apps.backups.restore import Restore
+from formation.apps.engine.progress import Reporter
+from formation.apps.engine.records import list_apps
+from formation.apps.engine.session import AppSession
+from formation.apps.engine.waiting import ServiceError
+from formation.apps.project.contents import KeptProject
+from formation.apps.project.storage import saved_project
+from formation.apps.project.writing import Layout
+from formation.apps.recovery.account_settings import Setting, losses_of, missing_settings
+from formation.apps.recovery.app_settings import (
+    restore_names,
+    restore_updates,
+    restore_with_settings,
+    undecided_permissions,
+    value_keys,
+)
+from formation.apps.recovery.order import Outline, in_working_order, outline_of
+from formation.apps.recovery.saved_home import SavedHome, read_saved_home
+from formation.client.intents import Account
+from formation.core.app import Outcome
+from formation.core.crypto.keys import KeyPair
+from formation.core.errors import ConflictError, DeniedError, FormationError, HostError
+from formation.core.model.recovery import Part, begun_key, part_of, pending_key
+from formation.core.model.workload.host.access import allow_command
+
+
+@dataclass(frozen=True, slots=True)
+class Shortfall:
+    """Something that is not as before, and its fix."""
+
+    text: str
+    hint: str
+
+
+@dataclass(slots=True, kw_only=True)
+class PlannedApp:
+    """An app that comes back."""
+
+    found: Found = field(repr=False)
+    plan: RestorePlan | None = field(default=None, repr=False)
+    error: FormationError | None = None
+    """Why it has no plan. It is planned again after the apps before it, whose volumes or networks it may need."""
+    project: KeptProject | None = field(default=None, repr=False)
+    was_started: bool = False
+
+    @property
+    def questions(self) -> tuple[str, ...]:
+        """What its owner confirms."""
+        return () if self.plan is None else _questions_of(self.plan)
+
+
+def pending_entries(account: Account) -> set[str]:
+    """Return the keys of what earlier recoveries have left."""
+    return set(filter(part_of, value_keys(account)))
+
+
+class HomeRecovery:
+    """One command. Making it changes nothing, and `apps`, `settings` and `notes` are then its plan."""
+
+    def __init__(
+        self, account: Account, source: Source, key: KeyPair, *, lost_apps: Collection[str] = (), timeout_s: float | None
+    ) -> None:
+        """`lost_apps` are deployed here, but their data is only on a lost machine."""
+        self._lost_apps = lost_apps
+        self._reporter_of: Callable[[str], Reporter] = lambda _: Reporter(None)
+        self._account, self._source, self._key, self._timeout_s = account, source, key, timeout_s
+        self._home: SavedHome = read_saved_home(account, source, key)
+        self._pending = pending_entries(account)
+        self._has_begun = begun_key(self._home.writer) in value_keys(account)
+        self._recorded = {app.name: app for app in list_apps(account.api, account.account_id)}
+        planned = {name: self._plan_app(found) for name, found in self._home.apps.items() if self._lacks_app(name)}
+        self.apps = {name: planned[name] for name in in_working_order({name: _outline(app) for name, app in planned.items()})}
+        self.unreadable = {name: error for name, error in self._home.unreadable.items() if self._lacks_app(name)}
+        self.settings = list(self._plan_settings())
+        self.notes = list(self._notes())
+
+    def _is_wanted(self, part: Part, name: str) -> bool:
+        return not self._has_begun or pending_key(part, name) in self._pending
+
+    def _lacks_app(self, name: str) -> bool:
+        if name in self._lost_apps:
+            return True
+        if (app := self._recorded.get(name)) is None:
+            return self._is_wanted(Part.APP, name)
+        if pending_key(Part.APP, name) not in self._pending:
+            return False
+        has_run = any(each.outcome in (Outcome.APPLIED, Outcome.REMOVED) for each in app.releases)
+        attempt = unfinished(self._session(name))
+        return not has_run or (attempt is not None and attempt.replaced is not None)
+
+    def _plan_app(self, found: Found) -> PlannedApp:
+        app = PlannedApp(found=found)
+        try:
+            app.plan = self._plan_restore(found.backup.app)
+            app.found = app.plan.found
+        except FormationError as exc:
+            app.error = exc
+        # The restore warns of files that cannot be read.
+        with suppress(FormationError):
+            app.project = saved_project(app.found.backup, [self._key, self._account.signer.key])
+        return app
+
+    def _plan_restore(self, name: str) -> RestorePlan:
+        return plan_restore(self._session(name), self._source, None, self._key)
+
+    def _plan_settings(self) -> Iterator[Setting]:
+        for name, found in self._home.apps.items():
+            if name in self.apps or (name in self._recorded and pending_key(Part.SETTINGS, name) in self._pending):
+                yield Setting(Part.SETTINGS, name, "", partial(self._finish_app, found))
+        if (saved := self._home.settings) is not None:
+            missing = missing_settings(self._account, saved, self._home.targets, self._source)
+            yield from (each for each in missing if self._is_wanted(each.part, each.name))
+
+    def _notes(self) -> Iterator[str]:
+        for name in sorted(self._home.apps.keys() - self._recorded.keys() - self.apps.keys()):
+            yield f"{name} was removed or given up since its recovery; formation app restore {name} --from … starts it"
+        if not self.apps:
+            return
+        for name in (each for each in self._home.idle_apps if each not in self._recorded):
+            yield f"{name} was down or removed, and stays in its backup; formation app restore {name} --from … starts it"
+        for name in sorted(self._home.apps.keys() & self._recorded.keys() - self.apps.keys()):
+            yield f"{name} is deployed here already, and keeps its present data"
+
+    def apply(self, reporter_of: Callable[[str], Reporter]) -> list[Shortfall]:
+        """Bring back all that is planned, and return what is not as before. `reporter_of` takes an app's name, or none."""
+        self._reporter_of = reporter_of
+        self._record_pending()
+        errors = self.unreadable | self._restore_apps()
+        shortfalls = [Shortfall(f"{name} is not back: {error.message}", error.hint) for name, error in errors.items()]
+        for setting in (each for each in self.settings if not (each.part is Part.SETTINGS and each.name in errors)):
+            try:
+                with reporter_of("").task("", f"restored {setting.part} {setting.name}"):
+                    setting.restore()
+                self._account.put(pending_key(setting.part, setting.name), None)
+            except FormationError as exc:
+                shortfalls.append(Shortfall(f"cannot restore {setting.part} {setting.name}: {exc.message}", exc.hint))
+        return [*shortfalls, *self._lasting_losses()]
+
+    def _record_pending(self) -> None:
+        """Also remove the entries of what is back already. Those of another target's apps stay."""
+        wanted = {(Part.APP, name) for name in (*self.apps, *self.unreadable)}
+        wanted.update((each.part, each.name) for each in self.settings)
+        for part, name in sorted(wanted):
+            if pending_key(part, name) not in self._pending:
+                self._account.put(pending_key(part, name), name.encode())
+        if self._home.writer and not self._has_begun:
+            self._account.put(begun_key(self._home.writer), b"")
+        for part, name in sorted(set(self._home.parts()) - wanted):
+            if pending_key(part, name) in self._pending:
+                self._account.put(pending_key(part, name), None)
+
+    def _restore_apps(self) -> dict[str, FormationError]:
+        """The order is a guess, so an app that fails gets another attempt after any later success."""
+        errors: dict[str, FormationError] = {}
+        waiting = list(self.apps)
+        while waiting:
+            failed: list[str] = []
+            may_recover = False
+            for name in waiting:
+                try:
+                    self._restore_app(name)
+                    errors.pop(name, None)
+                    may_recover = bool(failed)
+                except FormationError as exc:
+                    errors[name] = exc
+                    if exc.code == ServiceError.code or self.apps[name].plan is None:
+                        failed.append(name)
+            waiting = failed if may_recover else []
+        return errors
+
+    def _restore_app(self, name: str) -> None:
+        app, session, report = self.apps[name], self._session(name), self._reporter_of(name)
+        plan = self._plan_restore(name)
+        # After an attempt, all that it replaces comes from that one.
+        _check_confirmed(plan, (*app.questions, *plan.questions) if app.was_started else app.questions)
+        app.plan, app.found, app.was_started = plan, plan.found, True
+        restore = Restore(session, plan, report, self._timeout_s)
+        restore_with_settings(session, restore, report, lambda: None)
+        if waiting := ", ".join(sorted(restore.plan.conversion.waiting)):
+            report("warning", "", f"to start {waiting}, run formation up in the project's directory")
+        self._account.put(pending_key(Part.APP, name), None)
+
+    def _finish_app(self, found: Found) -> None:
+        """Write an app's files, and raise unless it has its settings. Its restore has only warned of those."""
+        name = found.backup.app
+        backup = (self.apps[name].found if name in self.apps else found).backup
+        session, report = self._session(name), self._reporter_of(name)
+        if (project := saved_project(backup, [self._key, self._account.signer.key])) is not None:
+            _write_files(project, report)
+        if (saved := backup.settings) is None:
+            return
+        restore_names(session, backup, saved)
+        restore_updates(session, saved, report)
+        if lacking := undecided_permissions(session, saved.allowed):
+            raise DeniedError("it lacks permissions that it had", hint=allow_command(name, lacking))
+
+    def _lasting_losses(self) -> Iterator[Shortfall]:
+        if not self.apps:
+            return
+        if self._home.settings is None:
+            text = "an earlier version has made these backups, so they have no Compose files and no settings"
+            yield Shortfall(text, "set permissions, updates, backup targets, notifications and domains again")
+        elif not self._recorded:
+            yield from (Shortfall(text, hint) for text, hint in losses_of(self._home.settings))
+
+    def _session(self, name: str) -> AppSession:
+        return AppSession(self._account.api, lambda: self._account.signer, name)
+
+
+def _write_files(project: KeptProject, report: Reporter) -> None:
+    """The release has them in any case, so files that are in the way or a missing directory hold nothing up."""
+    try:
+        written = Layout(project, None).write()
+    except (ConflictError, HostError) as exc:
+        report("warning", "", f"{exc.message}; to get them: formation app files {project.name} DIRECTORY")
+        return
+    report("note", "", f"its files are in {written.directory}; to change it, run there: {written.command}")
+    for path in (each for each in written.omitted if not each.exists()):
+        report("warning", "", f"up also reads {path}, which was too large to keep, or unreadable")
+
+
+def _questions_of(plan: RestorePlan) -> tuple[str, ...]:
+    return (*plan.questions, *plan.saved_access.questions)
+
+
+def _check_confirmed(plan: RestorePlan, confirmed: Collection[str]) -> None:
+    if plan.objection is not None:
+        raise plan.objection
+    if unasked := [each for each in _questions_of(plan) if each not in confirmed]:
+        raise ConflictError(f"it needs another confirmation: {'; '.join(unasked)}", hint="run formation recover again")
+
+
+def _outline(app: PlannedApp) -> Outline:
+    secrets = app.plan.secrets.values() if app.plan else ()
+    files = (each.content for each in app.project.files) if app.project else ()
+    return outline_of(app.found.backup.release.services, (*secrets, *files))

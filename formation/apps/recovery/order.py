@@ -1,0 +1,49 @@
+"""Orders the apps of a recovery. Pure.
+
+No file says that one app needs another. But an app that does names it: a service or a hostname of the other one is among its
+variables, or in its configuration. The home's DNS comes first, because any app may need it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from formation.core.app import ServiceRelease, is_auxiliary
+
+_DNS_PORT = 53
+_WORD = re.compile(rb"[a-z0-9_][a-z0-9_.-]*")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outline:
+    """What decides an app's place."""
+
+    names: frozenset[str]
+    """Those by which another app may reach it."""
+    words: frozenset[str]
+    """Those that its settings contain, other than its own names."""
+    serves_dns: bool = False
+
+
+def outline_of(services: Sequence[ServiceRelease], texts: Iterable[bytes]) -> Outline:
+    """Describe an app, given its secrets and its files."""
+    own = [each for each in services if not is_auxiliary(each.spec)]
+    names = {each.name for each in own} | {route.key for each in own for route in each.routes if not route.key.isdigit()}
+    for service in own:
+        names.update(*service.aliases.values())
+    words = {word.decode() for text in texts for word in _WORD.findall(text.lower())}
+    serves_dns = any(port.host_port == _DNS_PORT for each in services for port in each.spec.publish)
+    return Outline(names=frozenset(names), words=frozenset(words - names), serves_dns=serves_dns)
+
+
+def in_working_order(apps: Mapping[str, Outline]) -> list[str]:
+    """Put each app after those that it names. Of apps that name each other, the one that most others name comes first."""
+    needs = {name: {other for other in apps if app.words & apps[other].names} for name, app in apps.items()}
+    user_counts = {name: sum(name in needed for needed in needs.values()) for name in apps}
+    ordered: list[str] = []
+    while rest := apps.keys() - ordered:
+        ranks = {name: (not apps[name].serves_dns, bool(needs[name] & rest), -user_counts[name], name) for name in rest}
+        ordered.append(min(ranks, key=ranks.__getitem__))
+    return ordered

@@ -1,0 +1,52 @@
+"""Tries an app's addresses from this machine, as a visitor would."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Iterable
+from http import HTTPStatus
+from urllib.parse import urlsplit
+
+import httpx
+
+from formation.apps.engine.urls import Endpoint
+
+ATTEMPT_TIMEOUT_S = 10.0
+# For all addresses together. A service without a health check may open its port after its restore has ended.
+PATIENCE_S = 60.0
+POLL_S = 2.0
+_GATEWAY_ERRORS = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
+
+
+def silent_addresses(endpoints: Iterable[Endpoint]) -> dict[Endpoint, str]:
+    """Return those that do not respond, each with the cause."""
+    deadline_s = time.monotonic() + PATIENCE_S
+    silent = dict.fromkeys(endpoints, "")
+    while True:
+        causes = {each: _why_silent(each.url) for each in silent}
+        silent = {each: cause for each, cause in causes.items() if cause}
+        if not silent or time.monotonic() > deadline_s:
+            return silent
+        time.sleep(POLL_S)
+
+
+def can_visit(endpoint: Endpoint) -> bool:
+    """Whether an address can be tried. A TCP route names no host, and UDP has no response that all protocols give."""
+    return not endpoint.url.startswith(("udp:", "tcp://INGRESS:"))
+
+
+def _why_silent(url: str) -> str:
+    """The scheme of a published port is a guess, so any other protocol counts as a response."""
+    parts = urlsplit(url)
+    try:
+        if parts.scheme == "tcp":
+            socket.create_connection((parts.hostname, parts.port), ATTEMPT_TIMEOUT_S).close()
+            return ""
+        # The request has no secret, and a home's certificate is often for another name.
+        with httpx.stream("GET", url, timeout=ATTEMPT_TIMEOUT_S, verify=False, trust_env=False) as response:  # noqa: S501
+            return f"it responds with status {response.status_code}" if response.status_code in _GATEWAY_ERRORS else ""
+    except httpx.RemoteProtocolError as exc:
+        return str(exc) if "disconnected" in str(exc) else ""
+    except (httpx.HTTPError, OSError) as exc:
+        return "" if "SSL" in str(exc) and "EOF" not in str(exc) else str(exc) or "it does not respond in time"

@@ -1,0 +1,257 @@
+"""`formation recover`, with the real command line on whole nodes in virtual time."""
+
+import json
+import shutil
+from functools import partialmethod
+
+import pytest
+import trio
+
+from formation.apps.backups import selection
+from formation.apps.recovery import home
+from formation.core.errors import ConflictError, HostError
+from formation.core.event import ClaimMade
+from formation.core.model.workload.update_policy import UpdatePolicy
+from formation.node.features.notifications.notifier import Destination
+from tests.sim import test_first_machine as two_machines
+from tests.sim.command_line import CommandLine
+from tests.sim.nodes.app_backups import restore, rows_of
+from tests.sim.nodes.first_machine import restart_in_successor
+from tests.sim.nodes.inbox import claim
+from tests.sim.nodes.plan import APP
+from tests.sim.test_app_backups import DB, more_rows, play
+from tests.sim.test_restore_workflows import Steps
+from tests.unit.node.nodes import USER, Nodes, eventually
+
+pytestmark = pytest.mark.slow
+deep = pytest.mark.deep("backups")
+URL = "ntfy://inbox.invalid/canary"
+
+
+def side_app(directory, name, **environment):
+    service = DB | {"environment": DB["environment"] | {"SERVICE": name} | environment, "volumes": [], "networks": ["proxy"]}
+    (directory / name).mkdir(parents=True, exist_ok=True)
+    model = {"services": {f"{name}-server": service}, "networks": {"proxy": {"external": True}}}
+    (directory / name / "compose.yaml").write_text(json.dumps(model))
+    return directory / name
+
+
+def texts(world, kind):
+    return [each.text for each in world[min(world.running)].diagnostics.problems.shown() if each.kind == kind]
+
+
+def settings_of(world, cloud):
+    node = world[0]
+    values = {each.key: each.value for each in node.state.view.values(USER.account_id) if each.value is not None}
+    access = cloud.apps.allow(APP)["nodes"][0]
+    return {
+        "access": (access["allowed"], access["denied"]),
+        "updates": cloud.apps.updates(APP).policy,
+        "targets": [(row["name"], row["schedule"], row["drill_every_s"]) for row in cloud.backups.targets.list()],
+        "destinations": node.notifier.destinations(USER.account_id),
+        "values": {
+            key: value
+            for key, value in values.items()
+            if key.startswith(("net/proxy", "net/any", "note")) and "alias" not in key
+        },
+        "claims": [row["id"] for row in cloud.api.get("/v1/claims", {"owner": USER.account_id})],
+    }
+
+
+@pytest.fixture
+def lost(tmp_path, monkeypatch):
+    """The rows and the settings of a home whose only machine is gone, with its project directories."""
+    before = {}
+
+    async def old(world, _, do):
+        await claim(world[0])
+        await world[0].notifier.add(USER.account_id, Destination(url=URL))
+
+        def set_up(cloud):
+            cloud.apps.up(side_app(tmp_path / "projects", "blog", LOGIN="http://users-server/"), yes=True, environ={})
+            for name in ("users", "former"):
+                cloud.apps.up(side_app(tmp_path / "projects", name), yes=True, environ={})
+            cloud.apps.allow(APP, "192.168.1.20:80")
+            cloud.apps.deny(APP, "host")
+            cloud.apps.set_updates(APP, UpdatePolicy(mode="notify", wait_days=5))
+            session = cloud.apps._session(APP)
+            session.put("note", b"kept")
+            session.submit(ClaimMade(ttl_ms=0), "handle/ann")
+            cloud.backups.targets.add("second", str(tmp_path / "second"), every_s=7200, drill_every_s=0)
+            cloud.backups.targets.add("usb", str(tmp_path / "usb"), daily=3)
+            cloud.apps.backup("former")
+            cloud.apps.down("former", volumes=True, yes=True)
+            for name in ("blog", "users"):
+                cloud.apps.backup(name)
+
+        await do(set_up)
+        before["rows"] = rows_of(world)
+        await do(lambda cloud: cloud.apps.backup(APP))
+        before["settings"] = await do(lambda cloud: settings_of(world, cloud))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Nodes, "__init__", partialmethod(Nodes.__init__, first_key=100))
+        play(old)
+    assert not any(b"canary" in path.read_bytes() for path in (tmp_path / "usb").rglob("*") if path.is_file())
+    shutil.rmtree(tmp_path / "projects")
+    return before
+
+
+def on_new_machine(story, monkeypatch):
+    async def new(world, user, do):
+        await claim(world[0])
+        world.quiet.add("db")
+        with monkeypatch.context() as patch:
+            await story(world, CommandLine(user._terminal, patch).run, do)
+
+    play(new, seed=2, is_deployed=False)
+
+
+def test_one_command_brings_back_all_apps_with_their_settings_and_files(lost, tmp_path, monkeypatch):
+    # The disk is mounted elsewhere now.
+    (tmp_path / "usb").rename(usb := tmp_path / "media")
+
+    async def story(world, run, do):
+        status, _, plan = await run(f"recover --from {usb}")
+        assert (status, await do(lambda cloud: cloud.apps.list())) == (2, ()), plan
+        assert plan.index("users comes") < plan.index("blog comes")
+        assert ("192.168.1.20" in plan, "former was down or removed" in plan, "canary" in plan) == (True, True, False), plan
+
+        status, _, messages = await run(f"recover --from {usb} --yes")
+        assert status == 0, messages
+        assert lost["rows"] <= rows_of(world)
+        assert [app.name for app in await do(lambda cloud: cloud.apps.list())] == ["blog", APP, "users"]
+        assert await do(lambda cloud: settings_of(world, cloud)) == lost["settings"]
+        assert not (await do(lambda cloud: cloud.apps.up(tmp_path / "projects/blog", environ={}))).has_changed
+        await do(lambda cloud: cloud.apps.backup(APP))
+
+        # What the owner removes afterwards stays removed.
+        await do(lambda cloud: cloud.apps.down("blog", volumes=True, yes=True))
+        processes = world.processes()
+        assert (await run(f"recover --from {usb}"))[0] == 0
+        assert (world.processes(), texts(world, "recovery")) == (processes, [])
+
+    on_new_machine(story, monkeypatch)
+
+
+def test_what_is_not_back_stays_a_problem_and_the_same_command_goes_on(lost, tmp_path, monkeypatch):
+    (tmp_path / "second").rename(tmp_path / "unplugged")
+    (tmp_path / "second").mkdir()
+    restore_app = home.HomeRecovery._restore_app
+
+    def fail_for_blog(self, name):
+        if name == "blog":
+            raise HostError("the disk is full", hint="free some space")
+        restore_app(self, name)
+
+    async def story(world, run, do):
+        line = f"recover --from {tmp_path / 'usb'} --yes"
+        with monkeypatch.context() as patch:
+            patch.setattr(home.HomeRecovery, "_restore_app", fail_for_blog)
+            status, _, messages = await run(line)
+        assert (status, "blog is not back: the disk is full" in messages) == (1, True), messages
+        assert list((tmp_path / "second").iterdir()) == []
+        await trio.sleep(90)
+        missing = sorted(text.removeprefix("the recovery has not brought back ") for text in texts(world, "recovery"))
+        assert missing == ["app blog", "backup target second", "the settings of blog"], messages
+
+        (db,) = world.processes("db")
+        assert (await run(line))[0] == 1
+        assert (world.processes("db"), len(world.processes("blog"))) == ([db], 1)
+        (tmp_path / "second").rmdir()
+        (tmp_path / "unplugged").rename(tmp_path / "second")
+        assert (await run(line))[0] == 0
+        assert await do(lambda cloud: settings_of(world, cloud)) == lost["settings"]
+        await eventually(lambda: not texts(world, "recovery"), 300)
+
+    on_new_machine(story, monkeypatch)
+
+
+def test_one_command_takes_the_cluster_over_and_starts_the_apps_from_their_copies(monkeypatch):
+    async def script(world, user):
+        async def restart():
+            await world[1].state.lineage.switched.wait()
+            await trio.sleep(1)
+            await restart_in_successor(world, 1)
+
+        before = two_machines.rows_of(world)
+        await two_machines.add_second(world)
+        world.checks.fault_count += 1
+        world.destroyed.add(0)
+        await world.cut_power(0)
+        await trio.sleep(40)
+        with monkeypatch.context() as patch:
+            run = CommandLine(user._terminal, patch).run
+            status, _, plan = await run("recover", at=1)
+            assert (status, "shop-db: continues from a copy" in plan, "quorum" in plan or "voter" in plan) == (
+                2,
+                True,
+                False,
+            ), plan
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(restart)
+                status, _, messages = await run("recover --yes", at=1)
+                nursery.cancel_scope.cancel()
+            assert status == 0, messages
+            assert two_machines.rows_of(world) == before
+            assert "No machine with your apps is lost" in (await run("recover", at=1))[2]
+        world.checks.fault_count -= 1
+
+    two_machines.check(script)
+
+
+@deep
+def test_the_restore_of_one_app_allows_its_permissions_only_with_a_confirmation(lost, tmp_path, monkeypatch):
+    async def story(world, run, do):
+        status, _, messages = await run(f"app restore {APP} --from {tmp_path / 'usb'}")
+        assert (status, f"formation app allow {APP} 192.168.1.20:80" in messages) == (0, True), messages
+        settings = await do(lambda cloud: settings_of(world, cloud))
+        assert (settings["access"], settings["updates"]) == (([], ["host"]), lost["settings"]["updates"])
+
+    on_new_machine(story, monkeypatch)
+
+
+def test_a_restore_that_is_interrupted_while_the_app_is_down_is_a_problem(tmp_path, monkeypatch):
+    steps = Steps(monkeypatch)
+
+    async def story(world, user, do):
+        await do(lambda cloud: cloud.apps.backup(APP))
+        steps.hold_after("vm.desired")
+
+        def interrupt(_):
+            if steps.is_held:
+                raise KeyboardInterrupt
+
+        def command(cloud):
+            fetch = cloud.api.fetch
+            cloud.api.fetch = lambda operation, *words, **more: (
+                ("progress" in operation.path and interrupt(None)) or fetch(operation, *words, **more)
+            )
+            with pytest.raises(KeyboardInterrupt):
+                restore(world, cloud)
+            cloud.api.fetch = fetch
+
+        await do(command)
+        steps.is_held, steps.holds = False, lambda _: False
+        await trio.sleep(90)
+        assert texts(world, "release") == [f"the restore of {APP} is unfinished, and its services are stopped"]
+        assert await user.up()
+        await eventually(lambda: not texts(world, "release"), 300)
+
+    play(story)
+
+
+def test_yes_does_not_replace_data_with_a_far_smaller_backup(monkeypatch):
+    monkeypatch.setattr(selection, "PRESENT_LOST_BYTES_MIN", -(2**20))
+
+    async def story(world, _, do):
+        await do(lambda cloud: cloud.apps.backup(APP))
+        later = await more_rows(world)
+        monkeypatch.setattr(selection, "PRESENT_SHARE_MAX", 1000.0)
+        with pytest.raises(ConflictError, match=r"far smaller volume .*nothing was changed") as refusal:
+            await do(lambda cloud: cloud.apps.restore(APP, yes=True))
+        assert later <= rows_of(world)
+        await do(lambda cloud: restore(world, cloud, at=refusal.value.hint.split()[-1]))
+        assert not later & rows_of(world)
+
+    play(story)
