@@ -10,6 +10,7 @@ from ipaddress import IPv4Network
 import trio
 
 from formation.core.errors import ConflictError, FormationError
+from formation.core.ids import NodeId
 from formation.core.linux.architecture import NATIVE
 from formation.core.model.workload.container import docker_id
 from formation.core.model.workload.gate import gates_of
@@ -21,7 +22,7 @@ from formation.net.dns.docker_names import DockerNames, project_app
 from formation.node.features.docker_api.documents import Host
 from formation.node.features.docker_api.events import Event, events_between
 from formation.node.features.docker_api.labels import LabelCache
-from formation.node.features.docker_api.listing import Container, Service, list_containers, with_gated
+from formation.node.features.docker_api.listing import Container, Service, as_lost, list_containers, with_gated
 from formation.node.features.docker_api.sources import Sources
 from formation.node.features.docker_api.visibility import Labels, are_complete, is_in_view, node_of
 
@@ -32,6 +33,8 @@ EVENT_COUNT_MAX = 256
 # A proxy drops the routes that a list lacks. So the first list waits for the labels of running services, while their nodes
 # learn of the reader, or connect to a node that has just started.
 FIRST_LIST_WAIT_S_MAX = 20.0
+# Guests keep running while their node restarts, and a proxy must keep their routes for that long.
+LOST_AFTER_S = 60.0
 
 
 class Inventory:
@@ -108,17 +111,26 @@ class Inventory:
             self._labels.serial,
             addresses,
             gates_of(view.workflows()),
+            self._lost_node_ids(),
         )
+
+    def _lost_node_ids(self) -> set[str]:
+        node_ids = set(map(node_of, self._records))
+        return {node_id for node_id in node_ids if self._local.liveness.silent_s(NodeId(node_id)) > LOST_AFTER_S}
+
+    def _as_known(self, record: VmRecord) -> VmRecord:
+        silent_s = self._local.liveness.silent_s(NodeId(node_of(record)))
+        return as_lost(record, since_ms=self._local.now_ms() - round(silent_s * 1000)) if silent_s > LOST_AFTER_S else record
 
     def _update(self) -> None:
         view = self._local.state.view
         self.reader = view.vm(self.reader.vm_id) or self.reader
-        self._records = [each for each in view.vms() if is_in_view(self.reader, each) and node_of(each)]
+        self._records = [self._as_known(each) for each in view.vms() if is_in_view(self.reader, each) and node_of(each)]
         self._labels.follow(self._records)
         by_name = {each.spec.name: each for each in self._records}
         services = [self._describe(each, namespace=by_name.get(network_of(each), each)) for each in self._records]
-        before = self.containers
-        self.containers = with_gated(list_containers(services), before, gates_of(view.workflows()))
+        before, gates = self.containers, gates_of(view.workflows())
+        self.containers = with_gated(list_containers(services), before, gates, lost_node_ids=self._lost_node_ids())
         if self.ready.is_set() and (events := list(events_between(before, self.containers, now_ns=self._local.clock.now_ns()))):
             self._events += events
             self.event_count += len(events)

@@ -8,13 +8,16 @@ Rules:
 4. A service counts as running if its status or its node says so. The node says nothing while it restarts, and the status is
    late without a quorum. A sleeping service runs, because a request wakes it.
 5. An app behind an update's gate stays as it was, because a proxy would refuse the requests that are meant to wait.
+6. A service whose node is lost has exited, whatever its status says. Only that node could correct the status.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+
+import msgspec
 
 from formation.core.model.workload.container import docker_id
 from formation.core.model.workload.gate import Gates, gate_of
@@ -22,12 +25,15 @@ from formation.core.model.workload.reasons import Reason, parse_reason
 from formation.core.spec import VmPhase, VmRecord
 from formation.core.spec.layout import options_of
 from formation.net.dns.index import Presence
-from formation.node.features.docker_api.visibility import Labels
+from formation.node.features.docker_api.visibility import Labels, node_of
 
 CREATED, RUNNING, PAUSED, RESTARTING, EXITED = "created", "running", "paused", "restarting", "exited"
 STARTING, HEALTHY, UNHEALTHY = "starting", "healthy", "unhealthy"
 _COMPOSE = "com.docker.compose"
 _BEFORE_START = (VmPhase.PENDING, VmPhase.PLACING, VmPhase.FETCHING, VmPhase.ATTACHING)
+_ENDED = (VmPhase.STOPPED, VmPhase.FAILED, VmPhase.GONE)
+# Docker gives this status to the containers that ran when their host lost its power.
+LOST_EXIT_STATUS = 255
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,9 +90,20 @@ def list_containers(services: Sequence[Service]) -> dict[str, Container]:
     return _by_id(found)
 
 
-def with_gated(listed: Mapping[str, Container], before: Mapping[str, Container], gates: Gates) -> dict[str, Container]:
+def as_lost(record: VmRecord, *, since_ms: int) -> VmRecord:
+    """Return a record with the status that its node would have reported at its loss."""
+    if record.status.phase in _ENDED:
+        return record
+    ended = {"phase": VmPhase.FAILED, "reason": "", "exit_status": LOST_EXIT_STATUS, "since_ms": since_ms}
+    return msgspec.structs.replace(record, status=msgspec.structs.replace(record.status, **ended))
+
+
+def with_gated(
+    listed: Mapping[str, Container], before: Mapping[str, Container], gates: Gates, *, lost_node_ids: Collection[str] = ()
+) -> dict[str, Container]:
     """Return a list in which the running containers of the apps behind these gates are those of the list before."""
-    kept = [each for each in before.values() if each.is_running and gate_of(each.record, gates).is_closed]
+    running = (each for each in before.values() if each.is_running and node_of(each.record) not in lost_node_ids)
+    kept = [each for each in running if gate_of(each.record, gates).is_closed]
     names = {each.name for each in kept}
     return _by_id([*kept, *(each for each in listed.values() if each.name not in names)])
 

@@ -18,6 +18,7 @@ from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.host.access import DOCKER_API
 from formation.core.model.workload.private import PrivateConfig
 from formation.core.spec import definition_of
+from formation.node.features.docker_api.inventory import LOST_AFTER_S
 from formation.node.features.docker_api.relay import PROGRAM
 from formation.node.features.docker_api.sharing import LABELS_PROTOCOL, labels_request
 from tests.unit.node.features.vms.test_containers import cluster
@@ -182,3 +183,19 @@ async def test_other_requests_are_denied_and_a_broken_relay_is_started_again(tmp
         await broken.write(b"no frame")
         await eventually(lambda: proxy.relay is not broken)
         assert await proxy.get("/_ping") == (200, "OK")
+
+
+async def test_a_service_has_exited_while_its_machine_is_lost(tmp_path):
+    async with running_proxy(tmp_path, 2) as proxy:
+        await proxy.add("blog")
+
+        async def state(after_s):
+            await trio.sleep(after_s)
+            found = json.loads((await proxy.get("/containers/blog-web-1/json"))[1])["State"]
+            return found["Status"], found["Running"], found["ExitCode"]
+
+        assert await state(2) == ("running", True, 0)
+        await proxy.shop.stop(1)
+        assert await state(LOST_AFTER_S - 5) == ("running", True, 0)
+        assert await state(10) == ("exited", False, 255)
+        assert list(await proxy.logins()) == ["/shop-proxy-1"]

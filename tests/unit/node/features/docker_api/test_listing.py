@@ -25,7 +25,7 @@ from formation.node.features.docker_api.events import events_between
 from formation.node.features.docker_api.listing import Service, list_containers, with_gated
 from formation.node.features.docker_api.log_frames import STDERR, STDOUT, LogFrames
 from formation.node.features.docker_api.query import CONTAINER_FILTERS, Query
-from formation.node.features.docker_api.visibility import Labels, are_complete
+from formation.node.features.docker_api.visibility import Labels, are_complete, node_of
 from formation.pack.oci.runtime_config import run_defaults
 from formation.pack.oci.schema import RunConfig
 from formation.pack.service_options import options_of, with_options
@@ -150,6 +150,7 @@ def test_a_proxy_keeps_its_route_while_an_update_holds_the_requests():
     gates = {(service().record.owner, "shop"): Gate.CLOSED}
     assert with_gated(stopped, before, gates) == with_gated({}, before, gates) == before
     assert with_gated(stopped, before, {}) == with_gated(stopped, {}, gates) == stopped != before
+    assert with_gated(stopped, before, gates, lost_node_ids={node_of(service().record)}) == stopped
 
 
 def test_a_container_has_a_placeholder_for_its_command():
