@@ -1,6 +1,6 @@
 """A node's status, the lists of nodes and accounts, and the submission of intents."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NotRequired, TypedDict
 
 from formation.api import Operation
@@ -149,6 +149,15 @@ class Trouble(TypedDict):
     """The app that it concerns, if any."""
     owner: NotRequired[str]
     """That app's account."""
+    node_id: NotRequired[str]
+    """The machine that is offline, in a problem of the kind `node`."""
+    part_of: NotRequired[str]
+    """The `node_id` of the problem that causes this one and sums it up. People are shown only that problem."""
+
+
+def for_people(warnings: Iterable[Trouble]) -> list[Trouble]:
+    """Leave out the problems that another one sums up."""
+    return [each for each in warnings if "part_of" not in each]
 
 
 class SoleBackup(TypedDict):

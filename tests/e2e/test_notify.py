@@ -44,8 +44,8 @@ def test_a_machine_that_joins_later_reports_the_loss_of_the_first(machines, webh
 
     first.stop()
     wait_for(lambda: bool(webhook.messages), what="the message", timeout_s=240)
-    assert "the voter first is offline" in webhook.messages[0]
-    assert "the voter first is offline" in second("status").stderr
+    assert "the machine first is offline" in webhook.messages[0]
+    assert "the machine first is offline" in second("status").stderr
     (row,) = second.json("notify", "list")
     assert "reachable again: first" in second("notify", "remove", row["name"]).stderr
     assert second.json("notify", "list") == []

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from formation.api.node import GET_STATUS, Status, VoterSummary
+from formation.api.node import GET_STATUS, Status, VoterSummary, for_people
 from formation.api.records import ResourcesJson
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
@@ -41,7 +41,7 @@ def show_status(
         return
     cli.out.record(status, STATUS_FIELDS, name="node")
     if cli.out.format in (Format.TABLE, Format.WIDE):
-        for warning in status["warnings"]:
+        for warning in for_people(status["warnings"]):
             cli.out.warn(warning["text"])
             if warning["hint"]:
                 cli.out.remark(f"Hint: {printable(warning['hint'])}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from textwrap import wrap
 
-from formation.api.node import Trouble
+from formation.api.node import Trouble, for_people
 from formation.api.overview import AppOverview, Finding, UseSeries
 from formation.api.vms import ShownVm
 from formation.cli.actions.tracker import port_texts
@@ -30,7 +30,7 @@ def headline(model: Model) -> Line:
     """Return the line that sums up the cluster."""
     if model.overview is not None:
         return _finding(model.overview["summary"], "bold")
-    warnings = format_count(len(model.status["warnings"] if model.status else ()), "warning")
+    warnings = format_count(len(for_people(model.status["warnings"]) if model.status else ()), "warning")
     return (Span(f"{warnings}; upgrade this node to see apps and backups here", "yellow"),)
 
 
@@ -38,7 +38,7 @@ def apps_screen(model: Model, width: int, line_count: int) -> list[Line]:
     """Render the screen. The warnings and the machines stay in place while the VMs scroll."""
     if model.status is None:
         return []
-    head = _warnings(model.status["warnings"], width, line_count // 2)
+    head = _warnings(for_people(model.status["warnings"]), width, line_count // 2)
     vms, lines, cursor_line = vms_of(model, Pane.APPS), list[Line](), 0
     name_width = min(_NAME_WIDTH_MAX, max((len(_name(vm)) for vm in vms), default=0))
     selected = vms[cursor_of(model, Pane.APPS)] if vms else None

@@ -3,12 +3,18 @@
 A source returns what is wrong now. The list turns those samples into episodes: a problem *begins* once it has been present for
 its delay, even with short gaps, and *ends* after a quiet period. That period grows each time that the problem returns, so a
 flapping problem becomes one long episode. Times are from a steady clock.
+
+A machine that is away causes many problems, but its owner needs one. Each of the others names the machines that would
+explain it, and `explained` makes it a part of that machine's problem. Scripts and the log still get every kind.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+
+from formation.node.owner.effects import Consequence, describe_effects, unavailable_names
 
 # Longer than the restart of a node or of a service.
 DELAY_S = 60.0
@@ -18,6 +24,8 @@ QUIET_FACTOR = 4
 MEMORY_S = 6 * 3600.0
 NEWS = "news"
 """The kind of an event that is nothing wrong, such as a successful update. It is sent, but `status` does not show it."""
+MACHINE = "node"
+"""The kind of the problem that a machine is away. Its subject is the node's id."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,6 +50,11 @@ class Problem:
     """It has happened once, so its end is not reported."""
     is_past: bool = False
     """It is no longer shown or reported, but is remembered so that it cannot be reported again."""
+    consequence: Consequence | None = None
+    part_of: str = ""
+    """The id of the absent node whose problem covers this one. `explained` sets it."""
+    unavailable: tuple[str, ...] = ()
+    """The apps and VMs that the text names as unavailable. The owner is told again if there is a new one."""
 
     @property
     def key(self) -> str:
@@ -53,6 +66,27 @@ Source = Callable[[], Iterable[Problem]]
 """Returns the present problems of some kinds, without blocking."""
 
 
+def explained(problems: Sequence[Problem]) -> list[Problem]:
+    """Return the problems in their order, with each absent machine's consequences marked, and summed up in its text."""
+    consequences: dict[str, list[Consequence]] = {one.subject: [] for one in problems if one.kind == MACHINE and one.subject}
+    marked = []
+    for problem in problems:
+        consequence = problem.consequence
+        causes = sorted(consequence.node_ids & consequences.keys()) if consequence else []
+        for node_id in causes:
+            assert consequence is not None
+            consequences[node_id].append(consequence)
+        marked.append(replace(problem, part_of=causes[0]) if causes else problem)
+    return [_summed_up(one, consequences.get(one.subject, [])) if one.kind == MACHINE else one for one in marked]
+
+
+def _summed_up(machine: Problem, consequences: Sequence[Consequence]) -> Problem:
+    if not consequences:
+        return machine
+    text = f"{machine.text}, so {'; '.join(describe_effects(consequences))}"
+    return replace(machine, text=text, unavailable=unavailable_names(consequences))
+
+
 @dataclass(slots=True)
 class _Episode:
     problem: Problem
@@ -61,6 +95,13 @@ class _Episode:
     """The share of the delay that has passed. The delay can change, as when a boot turns into a failure."""
     has_begun: bool = False
     quiet_s: float = QUIET_S_MIN
+    explained_s: float = -math.inf
+    """When it was last a part of a machine's problem."""
+
+    @property
+    def needs_own_message(self) -> bool:
+        """What a machine's absence has caused gets its delay again after that machine's return. An event is always news."""
+        return self.problem.is_event or self.seen_s - self.explained_s > max(self.problem.delay_s, DELAY_S)
 
 
 class Problems:
@@ -81,10 +122,13 @@ class Problems:
         wrong = (one for one in self._present() if not one.is_past and one.kind != NEWS)
         return [one for one in wrong if not one.is_expected or one.key in begun]
 
-    def ongoing(self) -> list[Problem]:
-        """Return the problems that have begun, and were present in the latest sample."""
-        present = (one for one in self._episodes.values() if one.seen_s == self._sampled_s)
-        return [one.problem for one in present if one.has_begun and not one.problem.is_past]
+    def ongoing(self, account: str = "") -> list[Problem]:
+        """Return what an account is to be told: the problems that have begun, and were present in the latest sample."""
+        present = (one for one in self._episodes.values() if one.seen_s == self._sampled_s and not one.problem.is_past)
+        shown = (one for one in present if one.has_begun or not one.problem.is_expected)
+        own = [one for one in shown if one.problem.account in ("", account)]
+        problems = explained([one.problem for one in own])
+        return [problem for one, problem in zip(own, problems, strict=True) if one.has_begun and one.needs_own_message]
 
     def recent(self) -> list[Problem]:
         """Return the problems that have not ended, including those that have yet to begin."""
@@ -95,9 +139,12 @@ class Problems:
         elapsed_s = 0.0 if self._sampled_s is None else now_s - self._sampled_s
         self._sampled_s = now_s
         beginning, ending = [], []
-        for key, problem in {problem.key: problem for problem in self._present()}.items():
-            episode = self._episodes.setdefault(key, _Episode(problem, now_s))
+        present = list({problem.key: problem for problem in self._present()}.values())
+        for problem, marked in zip(present, explained(present), strict=True):
+            episode = self._episodes.setdefault(problem.key, _Episode(problem, now_s))
             episode.problem, episode.seen_s = problem, now_s
+            if marked.part_of:
+                episode.explained_s = now_s
             episode.progress += elapsed_s / problem.delay_s if problem.delay_s else 1.0
             if episode.progress >= 1.0 and not episode.has_begun and not problem.is_past:
                 episode.has_begun = True

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from formation.api.backups import ShownDrill
-from formation.api.node import Trouble
+from formation.api.node import Trouble, for_people
 from formation.api.overview import AppOverview, Finding, Tone
 from formation.api.vms import ShownVm
 from formation.core.units import format_count
@@ -58,6 +58,7 @@ def restore_finding(drills: Sequence[ShownDrill], target: str) -> Finding:
 
 def summary_finding(apps: Sequence[AppOverview], warnings: Sequence[Trouble], *, is_level: bool) -> Finding:
     """Sum up the overview. `is_level`: this node has the cluster's latest state."""
+    warnings = for_people(warnings)
     deployed = [app for app in apps if app["state"]["text"] != "down"]
     running_count = sum(app["state"]["tone"] == "good" for app in deployed)
     text = f"{running_count} of {format_count(len(deployed), 'app')} running" if deployed else "No apps are deployed"

@@ -1,8 +1,8 @@
-"""Finds the VMs that wait for an unreachable node, and names the commands that bring them back. Pure."""
+"""Finds the VMs that wait for an unreachable node. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable
 
 from formation.api.node import Trouble
 from formation.core.failover import UNKNOWN_PLACEMENT
@@ -12,31 +12,31 @@ from formation.core.units import format_count
 from formation.vmm.allocator.reservations import parked_at
 from formation.vmm.dependencies import StateView
 
-# Nodes named in the warning.
-NAMED_COUNT_MAX = 5
+RECOVER_COMMAND = "formation recover"
 
 
 def find_stranded(view: StateView, *, is_reachable: Callable[[str], bool], name_of: Callable[[str], str]) -> dict[str, str]:
     """Map the id of each such VM to the name of its node."""
     vms = without_containers(view.vms())
-    homes = {vm.vm_id: home for vm in vms if (home := _home_of(view, vm))}
+    homes = {vm.vm_id: home for vm in vms if (home := home_of(view, vm))}
     lost = {node_id: name_of(node_id) for node_id in set(homes.values()) if not is_reachable(node_id)}
-    unknown = (vm.vm_id for vm in vms if vm.spec.recovery == UNKNOWN_PLACEMENT and view.claim(vm.vm_id) is None)
+    unknown = (vm.vm_id for vm in vms if _has_unknown_home(view, vm))
     return {vm_id: lost[home] for vm_id, home in homes.items() if home in lost} | dict.fromkeys(unknown, "an unknown node")
 
 
-def stranded_warnings(stranded: Mapping[str, str], *, has_quorum: bool) -> list[Trouble]:
-    """Return the warning for the result of `find_stranded`, if it needs one."""
-    names = sorted(set(stranded.values()))
-    nodes = ", ".join(names[:NAMED_COUNT_MAX]) + (" and others" if len(names) > NAMED_COUNT_MAX else "")
-    commands = ("" if has_quorum else "formation cluster recover && ") + "formation vm recover --all"
-    text = f"cannot reach {nodes}, with {format_count(len(stranded), 'VM')}"
-    return (
-        [{"text": text, "hint": f"if that is permanent, bring your apps back from their copies: {commands}"}] if names else []
-    )
+def unknown_home_warnings(view: StateView, vms: Iterable[VmRecord]) -> list[Trouble]:
+    """Return a warning if some of these VMs wait for a node that has no problem of its own, because nobody knows it."""
+    count = sum(_has_unknown_home(view, vm) for vm in without_containers(list(vms)))
+    text = f"cannot reach an unknown machine, with {format_count(count, 'VM')}"
+    return [{"text": text, "hint": f"if it is lost for good, run {RECOVER_COMMAND}"}] if count else []
 
 
-def _home_of(view: StateView, vm: VmRecord) -> str:
+def _has_unknown_home(view: StateView, vm: VmRecord) -> bool:
+    return vm.spec.recovery == UNKNOWN_PLACEMENT and view.claim(vm.vm_id) is None
+
+
+def home_of(view: StateView, vm: VmRecord) -> str:
+    """Return the id of the node that has a VM or its disks; empty if there is none."""
     if vm.placement is not None:
         return vm.placement.node_id
     if vm.spec.recovery is not None and view.claim(vm.vm_id) is None:

@@ -15,7 +15,7 @@ from tests.unit.node.nodes import eventually
 CHANCE = 0.4
 # A holder that was away or has refused a point is tried again within this time.
 COPIED_S_MAX = 900
-COMMANDS = "formation cluster recover && formation vm recover --all"
+COMMAND = "formation recover"
 _PATH = "/v1/cluster/recover"
 
 
@@ -38,8 +38,8 @@ async def lose_first(world, user, *, noticed_s=10, awaits_copies=True):
     await world.cut_power(0)
     await trio.sleep(noticed_s)
     hints = " ".join(warning["hint"] for warning in world[1].status.summary()["warnings"])
-    if 0 in map(world.holder, world.records) and COMMANDS not in hints:
-        world.checks.fail("reports", f"status does not name the commands: {hints}")
+    if 0 in map(world.holder, world.records) and COMMAND not in hints:
+        world.checks.fail("reports", f"status does not name the command: {hints}")
     items = []
 
     def recover_all(cloud):

@@ -24,7 +24,7 @@ class Inbox:
         self._world, self._rng = world, random.Random(f"inbox {world.plan.seed}")
         self._is_subscribed = self._rng.random() < SUBSCRIBED_CHANCE
         self._reporters = {}
-        """By machine that the owner believes lost, the nodes that said so."""
+        """By machine that the owner believes lost, the nodes that said so, each with what it called unavailable."""
         self._rejects_next = False
 
     async def subscribe(self):
@@ -39,12 +39,14 @@ class Inbox:
             return "the connection was refused"
         if call.body:
             self._world.trace(f"n{index} notifies: {call.body!r}")
-        for word, lost in re.findall(r"^(Problem|Ended): the \w+ n(\d) is offline", call.body, re.MULTILINE):
+        for word, lost, effects in re.findall(r"^(Problem|Ended): the machine n(\d) is offline(.*)", call.body, re.MULTILINE):
+            # A second message is right if it names an app that has become unavailable since.
+            report = index, effects.partition(";")[0] if "unavailable" in effects else ""
             reporters = self._reporters.pop(int(lost), set())
             if word == "Problem":
-                if index in reporters:
+                if report in reporters:
                     self._world.checks.fail("notifies", f"n{index} reported the loss of n{lost} twice")
-                self._reporters[int(lost)] = reporters | {index}
+                self._reporters[int(lost)] = reporters | {report}
         return ""
 
     async def check_outage(self):

@@ -66,13 +66,14 @@ class Reporter:
         return _one_line(problem.key, KEY_SIZE_MAX_BYTES) + ("" if problem.is_shared else f"@{self.node_id}")
 
     def opened(self, notices: Mapping[str, Notice], problems: Iterable[Problem]) -> dict[str, Notice]:
-        """Add notices for the problems that nobody has reported."""
+        """Add notices for the problems that nobody has reported, and renew those that have made more apps unavailable."""
         result = dict(notices)
         for problem in problems:
             key, count_max = self.key_of(problem), ACCOUNT_NOTICE_COUNT_MAX if problem.account else ENTRY_COUNT_MAX
             count_max = EVENT_NOTICE_COUNT_MAX if problem.is_event else count_max
             is_new = result[key].has_ended if key in result else len(result) < count_max
-            if is_new and (self.is_leader or not problem.is_shared):
+            is_worse = key in result and self.handles(result[key]) and _lacks_names(result[key], problem)
+            if is_worse or (is_new and (self.is_leader or not problem.is_shared)):
                 result[key] = Notice(
                     node_id=self.node_id,
                     text=_one_line(problem.text if problem.is_shared else f"{self.name}: {problem.text}", TEXT_SIZE_MAX_BYTES),
@@ -96,6 +97,13 @@ class Reporter:
             elif not notice.has_ended and can_judge and key not in keys:
                 result[key] = replace(notice, has_ended=True, delivered=notice.delivered if notice.is_event else ())
         return result
+
+
+def _lacks_names(notice: Notice, problem: Problem) -> bool:
+    """Only the clause about what is unavailable counts. It is the first, and the only one that is never cut off in full."""
+    told, text = notice.text.partition(";")[0], _one_line(problem.text, TEXT_SIZE_MAX_BYTES)
+    named = set(told.replace(",", " ").split()) if "unavailable" in told else set()
+    return text != notice.text and not named.issuperset(problem.unavailable)
 
 
 def compose(

@@ -29,7 +29,7 @@ log = structlog.get_logger(__name__)
 SAMPLE_S = 5.0
 # A node that starts must first learn what the others have reported. Its VMs' problems take longer to show again.
 START_S, SETTLE_S = 20.0, 90.0
-# A lost node causes several problems within seconds, which belong in one message.
+# One fault may cause several problems within seconds, which belong in one message.
 GATHER_S = 15.0
 # The pause after a message doubles with each failure, so the attempts last about a day.
 PAUSE_S_MIN, PAUSE_S_MAX = 30.0, 1800.0
@@ -185,7 +185,7 @@ class Notifier:
             reporter = self._reporter(account)
             before = notices = self._read(account, _NOTICES, Notice)
             if names:
-                notices = reporter.opened(notices, (one for one in self._problems.ongoing() if one.account in ("", account)))
+                notices = reporter.opened(notices, self._problems.ongoing(account))
             if is_settled:
                 notices = reporter.closed(notices, self._problems.recent(), names)
             await self._note(

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from functools import partial
 
 from formation.api.node import Trouble
-from formation.core.units import format_duration
 from formation.net.mesh import MeshService
 from formation.node.feature import Feature
 from formation.node.features.peers.api import PeerApi
@@ -14,7 +13,6 @@ from formation.node.features.peers.metrics import put_peer_metrics
 from formation.node.features.peers.reachability import NetApi
 from formation.node.observability.doctor import Finding, Mark, ok
 from formation.node.queries.local import LocalNode
-from formation.node.queries.members import voters_in_sight
 from formation.p2p.service import Reach
 from formation.supervision import Service, Task
 
@@ -37,13 +35,7 @@ def peers_feature(local: LocalNode, mesh: MeshService) -> Feature:
 
 
 def _advice(local: LocalNode) -> Iterator[Trouble]:
-    sight, reached = voters_in_sight(local), local.p2p.reachability()
-    if (partitioned_s := sight["partitioned_s"]) is not None:
-        seen = f"{sight['seen_count']} of {sight['voter_count']} voters"
-        yield Trouble(
-            text=f"partitioned: this node has reached only {seen} for {format_duration(partitioned_s)}",
-            hint="check this host's network; formation peer list shows the connected peers",
-        )
+    reached = local.p2p.reachability()
     if reached.verdict is Reach.PRIVATE and not reached.relays:
         yield Trouble(text="peers cannot connect to this node, and it found no relay", hint="formation net check")
 

@@ -14,7 +14,7 @@ from formation.node.http.route import ApiRoute, RawResponse, RouteRequest, Route
 from formation.node.observability.doctor import Finding, Mark, finding_json
 from formation.node.observability.prometheus import CONTENT_TYPE, MetricSnapshot
 from formation.node.owner.household import Household
-from formation.node.owner.problem import Problem, Problems, Source
+from formation.node.owner.problem import MACHINE, Problem, Problems, Source, explained
 from formation.node.queries.status import StatusReport
 from formation.supervision import contained
 
@@ -35,9 +35,9 @@ class Diagnostics:
 
     def warnings(self, viewer: str = "") -> list[Trouble]:
         """Return the present problems that concern an account or else the operator, followed by the advice."""
-        problems = self.problems.shown() + self._reported_elsewhere()
+        problems = [one for one in self.problems.shown() + self._reported_elsewhere() if self._household.shows(one, viewer)]
         # Another node reports a problem of its own once to each of its owners.
-        shown = {(one.kind, one.text, one.hint): one for one in problems if self._household.shows(one, viewer)}
+        shown = {(one.kind, one.text, one.hint): one for one in explained(problems)}
         warnings = list(map(_trouble, shown.values()))
         for feature in self.features:
             for advise in feature.advice:
@@ -143,6 +143,10 @@ def _trouble(problem: Problem) -> Trouble:
     trouble = Trouble(kind=problem.kind, text=problem.text, hint=problem.hint)
     if problem.app:
         trouble["app"], trouble["owner"] = problem.app, problem.account
+    if problem.kind == MACHINE and problem.subject:
+        trouble["node_id"] = problem.subject
+    if problem.part_of:
+        trouble["part_of"] = problem.part_of
     return trouble
 
 

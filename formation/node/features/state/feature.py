@@ -8,6 +8,7 @@ from functools import partial
 from formation.api.node import Trouble
 from formation.core.ids import NodeId
 from formation.core.model.recovered import state_folder
+from formation.core.spec.containers import without_containers
 from formation.node.feature import Feature
 from formation.node.features.state.api import StateApi
 from formation.node.features.state.bulk import SOCKET_NAME, BulkServer, view_reads
@@ -17,12 +18,12 @@ from formation.node.features.state.lineage import lineage_warnings
 from formation.node.observability.doctor import Finding, Mark, ok
 from formation.node.observability.findings import some_names
 from formation.node.observability.prometheus import MetricSnapshot, gauge
-from formation.node.owner.problem import Problem
+from formation.node.owner.problem import MACHINE, Problem
 from formation.node.owner.settings import OwnerSettings
+from formation.node.queries.absences import with_quorum_cause
 from formation.node.queries.local import UNKNOWN_AFTER_S, LocalNode
-from formation.node.queries.members import stranded_vms
 from formation.node.queries.storage import blocking_disk, blocking_node
-from formation.node.queries.stranded import stranded_warnings
+from formation.node.queries.stranded import RECOVER_COMMAND, home_of, unknown_home_warnings
 from formation.node.submit import IntentSubmitter
 from formation.p2p.wire.multiaddrs import is_direct
 from formation.state.cell_reader import CellReader
@@ -79,17 +80,18 @@ def _problems(local: LocalNode, conditions: Conditions) -> Iterator[Problem]:
     if not state.has_quorum and not blocking_node(local, conditions):
         silent = [voter.name for voter in state.voters if not voter.is_online]
         online = f"{len(state.voters) - len(silent)} of {len(state.voters)} voters are online"
-        yield Problem(
+        problem = Problem(
             kind="quorum",
             text=f"no quorum: {online}, {state.quorum_size} are needed; writes are blocked",
-            hint=f"restart these voters: {', '.join(silent)}; if they are lost for good: formation cluster recover",
+            hint=f"restart these voters: {', '.join(silent)}; if they are lost for good: {RECOVER_COMMAND}",
             is_shared=True,
         )
+        yield with_quorum_cause(local, problem)
     if kept := damaged_stores(state_folder(local.settings.data_dir, local.manifest)):
         hint = f"check its disk with dmesg and smartctl; then remove {kept[-1]}, which holds only the damaged files"
         yield Problem(kind="store-repaired", text="this node's state store had to be repaired", hint=hint)
-    if problem := local.state.clocks.problem():
-        yield Problem(kind="clock", text=problem.text, hint=problem.hint)
+    if clock := local.state.clocks.problem():
+        yield Problem(kind="clock", text=clock.text, hint=clock.hint)
 
 
 def _nodes(local: LocalNode, owners: OwnerSettings) -> Iterator[Problem]:
@@ -100,20 +102,20 @@ def _nodes(local: LocalNode, owners: OwnerSettings) -> Iterator[Problem]:
         watched.update(owners.nodes(account))
     if local.node_id in voters:
         watched |= {NodeId(node.node_id) for node in view.nodes() if view.may_write(node.node_id)}
+    # A recovery of the cluster removes a machine before its apps are back.
+    watched.update(filter(None, (home_of(view, vm) for vm in without_containers(local.household_vms()))))
     for node_id in sorted(watched):
         voter = voters.get(node_id)
         if local.liveness.silent_s(NodeId(node_id)) > UNKNOWN_AFTER_S if voter is None else not voter.is_online:
-            text = f"the {'node' if voter is None else 'voter'} {local.node_name(node_id)} is offline"
-            hint = "check that machine and its network, and that its node runs"
-            yield Problem(kind="node", subject=node_id, text=text, hint=hint, is_shared=True)
+            text = f"the machine {local.node_name(node_id)} is offline"
+            hint = f"unless you can bring it back online, run {RECOVER_COMMAND}"
+            yield Problem(kind=MACHINE, subject=node_id, text=text, hint=hint, is_shared=True)
 
 
 def _advice(local: LocalNode) -> Iterator[Trouble]:
     state, has_quorum = local.state, local.state.status().has_quorum
     yield from lineage_warnings(local.manifest, state.lineage.foreign, has_quorum=has_quorum, name_of=local.node_name)
-    own = {vm.vm_id for vm in local.household_vms()}
-    stranded = {vm_id: node for vm_id, node in stranded_vms(local).items() if vm_id in own}
-    yield from stranded_warnings(stranded, has_quorum=has_quorum)
+    yield from unknown_home_warnings(state.view, local.household_vms())
     level = state.view.proven_level()
     if older := state.replica.state.features.older_than(level):
         yield Trouble(

@@ -28,6 +28,7 @@ from formation.node.observability.findings import grouped, some_names
 from formation.node.observability.network.risks import recovery_finding
 from formation.node.observability.prometheus import MetricSnapshot, counter, gauge
 from formation.node.owner.problem import Problem
+from formation.node.queries.absences import with_vm_cause
 from formation.node.queries.local import LocalNode
 from formation.node.queries.problems import vm_problems
 from formation.node.queries.updates import COVERED_KINDS, is_being_updated
@@ -105,9 +106,10 @@ def _vms(local: LocalNode, vm_views: VmViews) -> Iterator[Problem]:
             problems = (replace(each, is_past=True) if each.kind in COVERED_KINDS else each for each in problems)
         # An app VM that is down is one problem, however many containers it has.
         is_covered = vm_views.inherited_phase(vm, Level.OBSERVED) is not None
-        yield from (problem for problem in problems if problem.kind == "job" or not is_covered)
-        yield from vm_views.full_disks(vm)
-        yield from filter(None, [vm_views.missing_standby(vm), vm_views.sole_image(vm)])
+        found = [problem for problem in problems if problem.kind == "job" or not is_covered]
+        found += vm_views.full_disks(vm)
+        found += filter(None, [vm_views.missing_standby(vm), vm_views.sole_image(vm)])
+        yield from (with_vm_cause(local, problem, vm, phase, reason) for problem in found)
 
 
 def _advice(local: LocalNode, vmm: VmmService, advertiser: Advertiser) -> Iterator[Trouble]:

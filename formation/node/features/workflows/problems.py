@@ -16,6 +16,7 @@ from formation.core.workflows.journal import unpack
 from formation.node.features.workflows.api import ORPHAN_S_MAX, recorded_failure
 from formation.node.features.workflows.runner import WorkflowRunner
 from formation.node.owner.problem import Problem
+from formation.node.queries.absences import with_quorum_cause
 from formation.node.queries.local import LocalNode
 from formation.node.queries.problems import EVENT_MS
 from formation.node.queries.state import StateQueries
@@ -42,7 +43,8 @@ def abandoned_releases(local: LocalNode, runner: WorkflowRunner) -> Iterator[Pro
         is_urgent = each.is_changing or each.name == change_name(each.app)
         if is_urgent and runner.unchanged_s(each) > ORPHAN_S_MAX and not runner.is_queued(each):
             text = f"the {each.kind} of {own_name(each.app)} is unfinished, and no node can carry it out now"
-            yield _unfinished(each.owner, each.app, text, "start the nodes that are down, or run its command again")
+            hint = "start the nodes that are down, or run its command again"
+            yield with_quorum_cause(local, _unfinished(each.owner, each.app, text, hint))
 
 
 def unseen_failures(local: LocalNode, runner: WorkflowRunner) -> Iterator[Problem]:

@@ -69,13 +69,13 @@ async def test_status_warns_of_offline_voters_and_a_missing_hypervisor(tmp_path:
         object.__setattr__(nodes[0].settings, "hypervisor", "auto")
         silent, host = nodes[0].status.summary()["warnings"]
         object.__setattr__(nodes[0].settings, "hypervisor", "none")
-        assert silent["text"] == "the voter n3 is offline"
+        assert silent["text"] == "the machine n3 is offline"
         assert host == {"text": "this node cannot run VMs: none was asked for", "hint": "formation node --hypervisor auto"}
         await nodes.stop(2)
         await eventually(lambda: not nodes[0].state.status().has_quorum)
         lost = nodes[0].status.summary()["warnings"][0]
         assert lost["text"] == "no quorum: 2 of 4 voters are online, 3 are needed; writes are blocked"
-        assert lost["hint"] == "restart these voters: n2, n3; if they are lost for good: formation cluster recover"
+        assert lost["hint"] == "restart these voters: n2, n3; if they are lost for good: formation recover"
 
 
 async def test_a_nodes_name_comes_from_its_advertisement_or_the_manifest(tmp_path: Path, autojump_clock: Clock) -> None:

@@ -15,6 +15,7 @@ from formation.core.units import format_duration
 from formation.node.features.backups.targets.service import BackupTargets
 from formation.node.features.backups.targets.settings import StoredTarget
 from formation.node.owner.problem import Problem
+from formation.node.queries.absences import with_quorum_cause
 from formation.node.queries.drills import drill_workflows
 from formation.node.queries.local import LocalNode
 from formation.node.queries.problems import EVENT_MS
@@ -35,7 +36,9 @@ def drill_problems(local: LocalNode, targets: BackupTargets) -> Iterator[Problem
             target = targets.get(workflow.owner, name)
             for app in filter(gets_drills, targets.apps_of(workflow.owner)):
                 for problem in _problems_of(target, request, app, log.of(app), local.now_ms()):
-                    yield replace(problem, text=local.text_about_app(app.owner, app.name, problem.text))
+                    named = replace(problem, text=local.text_about_app(app.owner, app.name, problem.text))
+                    # A drill is a change to the cluster.
+                    yield with_quorum_cause(local, named) if problem.subject.endswith("/late") else named
 
 
 def _problems_of(

@@ -46,6 +46,7 @@ from formation.node.features.backups.targets.upkeep.visit import Visit
 from formation.node.features.backups.targets.upload import Upload
 from formation.node.owner.problem import Problem
 from formation.node.proxy.permit import parse_permit
+from formation.node.queries.absences import with_backup_cause
 from formation.node.queries.local import LocalNode
 from formation.pack.service import PackService
 from formation.supervision import contain
@@ -329,7 +330,8 @@ class BackupTargets:
         for account in sorted({entry.target.account for entry in self._entries.values()}):
             for app in self.apps_of(account):
                 for problem in backup_problems(self._targets_of(account), app, self._local.now_ms()):
-                    yield dataclasses.replace(problem, text=self._local.text_about_app(account, app.name, problem.text))
+                    text = self._local.text_about_app(account, app.name, problem.text)
+                    yield with_backup_cause(self._local, dataclasses.replace(problem, text=text))
 
     def _find_orphans(self) -> Iterator[Problem]:
         """Yield the targets that the cluster knows, but that no member serves."""

@@ -32,7 +32,7 @@ export function appPage(model, name, feed, act) {
   return h("div.column.narrow", { key: `app ${name}` }, [
     title,
     tasks,
-    warningList(model, model.overview.warnings.filter((each) => each.app === name && each.owner === account), act),
+    warningList(model, warningsOf(model.overview.warnings, name, account), act),
     feed.error && h("div.panel", { key: "error" }, errorText(feed.error)),
     servicePanel(view),
     logPanel(view),
@@ -177,4 +177,11 @@ function releasePanel({ details, button }) {
       outcome === "applied" && !isCurrent && button("Roll back", "rollback", { release: number }, { "aria-label": `Roll back to release ${number}` }),
     ]);
   return section("releases", "Releases", h("ul.rows", null, details.releases.map(row).reverse()));
+}
+
+// The problem of a machine that is away stands for all that it causes.
+function warningsOf(warnings, name, account) {
+  const own = warnings.filter((each) => each.app === name && each.owner === account);
+  const machines = warnings.filter((each) => each.node_id && own.some((one) => one.part_of === each.node_id));
+  return [...machines, ...own.filter((each) => !each.part_of)];
 }

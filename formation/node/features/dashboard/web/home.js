@@ -19,7 +19,7 @@ export function homePage(model, isStale, act) {
   const hasOwners = new Set(apps.map((app) => app.owner)).size > 1;
   return h("div.column", { key: "home" }, [
     !isStale && headline(summary),
-    warningList(model, warnings, act),
+    warningList(model, warnings.filter((each) => !each.part_of), act),
     shown.map((app) => appCard(app, vmsOf(app), hasOwners, app.owner === model.rights.account)),
     apps.length > 0 && !shown.length && nothing("No app matches."),
     model.rights.may_act && h("p", { key: "deploy" }, h("button.button", { onclick: () => act.edit() }, "Deploy an app")),

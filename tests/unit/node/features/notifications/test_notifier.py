@@ -81,14 +81,14 @@ async def test_either_machine_reports_the_death_of_the_other_once(tmp_path, lost
     async with home(tmp_path, 2) as nodes:
         await nodes.cut_power(lost)
         (began,) = await nodes.messages(100)
-        assert f"Problem: the voter n{lost} is offline" in began
-        assert "Problem: no quorum" in began
+        assert began.startswith(f"Problem: the machine n{lost} is offline, so no app can be changed\nHint: ")
+        assert began.count("Problem: ") == 1
         await nodes.kill(1 - lost)
         await nodes.boot_machines(1 - lost)
         assert await nodes.messages(130) == []
         await nodes.boot_machines(lost)
         (ended,) = await nodes.messages(150)
-        assert (ended.count("Ended: "), ended.count("Problem: ")) == (2, 0)
+        assert (ended.count("Ended: "), ended.count("Problem: ")) == (1, 0)
 
 
 @deep
@@ -99,8 +99,8 @@ async def test_a_failover_is_reported_once_and_ordinary_work_is_not(tmp_path):
         assert await nodes.messages(100) == []
         await nodes.cut_power(nodes.holder(vm_id))
         text = "".join(await nodes.messages(400))
-        parts = ("is offline", "Problem: db is unreachable", "db failed over from", "Ended: db", "idle")
-        assert [text.count(part) for part in parts] == [1, 1, 1, 1, 0]
+        parts = ("is offline", "db is unavailable", "db failed over from", "db is unreachable", "Ended: db", "idle")
+        assert [text.count(part) for part in parts] == [1, 1, 1, 0, 0, 0]
 
 
 @deep

@@ -104,8 +104,8 @@ async def test_status_reports_a_lasting_partition(tmp_path: Path, autojump_clock
         await trio.sleep(PARTITION_AFTER_S + 25)
         status = await get(nodes, "/v1/status")
         assert status["network"]["sight"]["partitioned_s"] > PARTITION_AFTER_S
-        warnings = [warning["text"] for warning in status["warnings"]]
-        assert any(text.startswith("partitioned: this node has reached only 1 of 4 voters for 35") for text in warnings)
+        assert status["network"]["sight"]["seen_count"] == 1
+        assert sum(warning.get("kind") == "node" for warning in status["warnings"]) == 3
         nodes.network.heal()
         await trio.sleep(5)
         assert (await get(nodes, "/v1/status"))["network"]["sight"]["partitioned_s"] is None
