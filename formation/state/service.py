@@ -246,7 +246,7 @@ class StateService:
                     nursery.start_soon(self._rejoin)
                 # The other services must not act on a state that is older than their files. But if the members have moved to a
                 # successor, the operator needs the API to follow them.
-                while self.replica.abstention is not None and not self._is_left_behind():  # noqa: ASYNC110 - two conditions
+                while self.replica.abstention is not None and not self.is_left_behind():  # noqa: ASYNC110 - two conditions
                     await trio.sleep(rejoin.POLL_S)
                 task_status.started(None)
         finally:
@@ -591,7 +591,8 @@ class StateService:
             self._writes.fail_all(UnavailableError("the write was interrupted by a repair", hint="try again"))
             self._open_lane()
 
-    def _is_left_behind(self) -> bool:
+    def is_left_behind(self) -> bool:
+        """Whether a peer is in a cluster that has replaced this one."""
         return any(self._manifest.network_id in other.ancestors for other in self.lineage.foreign.values())
 
     def _open_lane(self) -> LaneId | None:

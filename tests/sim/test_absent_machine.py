@@ -7,8 +7,10 @@ import pytest
 import trio
 
 from formation.api.node import for_people
+from formation.core.errors import QuorumError
 from formation.node.features.notifications.notifier import Destination
 from tests.sim.command_line import CommandLine
+from tests.sim.nodes.app_backups import rows_of
 from tests.sim.nodes.first_machine import recover_cluster
 from tests.sim.nodes.inbox import claim
 from tests.sim.nodes.plan import APP
@@ -91,5 +93,55 @@ def test_a_machine_that_returns_leaves_no_message_about_what_it_had_caused():
         await trio.sleep(200)
         assert [each.partition(" is offline")[0] for each in messages] == ["Problem: the machine n1", "Ended: the machine n1"]
         assert shown(world, 0) == []
+
+    play(story, node_count=2, is_deployed=False)
+
+
+@pytest.mark.parametrize("is_rebooted", [False, pytest.param(True, marks=deep)])
+def test_backups_go_on_without_a_quorum_and_restore_on_a_new_machine(tmp_path, is_rebooted):
+    saved = set()
+
+    async def old(world, user, do):
+        await deploy(world, user, do, only_on=["n1"])
+        await do(lambda cloud: cloud.backups.targets.add("usb", str(tmp_path), every_s=60), 1)
+        await world.cut_power(0, *[1] * is_rebooted)
+        await trio.sleep(200)
+        if is_rebooted:
+            await world.boot_machines(1)
+            await trio.sleep(100)
+        await more_rows(world)
+        (row,) = await do(lambda cloud: cloud.apps.backup(APP), 1)
+        assert row["target"] == "usb"
+        saved.update(await more_rows(world))
+        await trio.sleep(90)
+        assert shown(world, 1) == [
+            f"the machine n0 is offline, so {APP} lacks a current copy on another machine; no app can be changed"
+        ]
+
+    async def new(world, _, do):
+        world.quiet.add("db")
+        await do(lambda cloud: cloud.apps.restore(APP, source=str(tmp_path), yes=True))
+        assert saved <= rows_of(world)
+
+    play(old, node_count=2, is_deployed=False)
+    play(new, seed=2, is_deployed=False)
+
+
+@deep
+def test_the_disks_of_an_app_that_may_have_failed_over_are_not_backed_up(tmp_path):
+    async def story(world, user, do):
+        await world.client(0).post("/v1/cordon", b'{"cordon": "cordoned"}')
+        await deploy(world, user, do, failover="2m")
+        await world.client(0).post("/v1/cordon", b'{"cordon": "open"}')
+        await do(lambda cloud: cloud.backups.targets.add("usb", str(tmp_path), every_s=60), 1)
+        messages = await subscribe(world, 1)
+        await trio.sleep(30)
+        await world.cut_power(0)
+        await trio.sleep(400)
+        assert not world.processes("db")
+        with pytest.raises(QuorumError):
+            await do(lambda cloud: cloud.apps.backup(APP), 1)
+        text = f"the machine n0 is offline, so {APP} is unavailable; no app can be changed"
+        assert (shown(world, 1), text in messages[-1]) == ([text], True)
 
     play(story, node_count=2, is_deployed=False)

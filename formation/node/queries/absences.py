@@ -12,6 +12,7 @@ from formation.node.owner.effects import Consequence, Effect
 from formation.node.owner.problem import Problem
 from formation.node.queries.local import LocalNode
 from formation.node.queries.stranded import home_of
+from formation.vmm.copies.runner.job import NO_QUORUM
 
 # A VM gets a node, and keeps it, only with a quorum.
 _WAITING_FOR_QUORUM = (VmPhase.PENDING, VmPhase.PLACING)
@@ -29,10 +30,12 @@ def with_quorum_cause(local: LocalNode, problem: Problem) -> Problem:
 
 
 def with_backup_cause(local: LocalNode, problem: Problem) -> Problem:
-    """Mark the problem of an app's failed or late backup, which needs the nodes of all of its VMs."""
+    """Mark the problem of an app's failed or late backup, which needs the nodes of all of its VMs, and their leases."""
     view = local.state.view
-    members = (vm for vm in view.vms() if (vm.owner, vm.spec.app_name) == (problem.account, problem.app))
+    members = [vm for vm in view.vms() if (vm.owner, vm.spec.app_name) == (problem.account, problem.app)]
     node_ids = frozenset(home_of(view, vm) for vm in members)
+    if NO_QUORUM in problem.text:
+        node_ids |= missing_voters(local)
     return replace(problem, consequence=Consequence(node_ids=node_ids, effect=Effect.NO_BACKUP, name=problem.app))
 
 

@@ -49,6 +49,7 @@ CHOICE_INTERVAL_S = 60.0
 OWN_INTERVAL_S = 3600.0
 # After the first receipt, others may join the same operation for this long.
 RECEIPT_WAIT_S = 0.25
+NO_QUORUM = "the cluster has no quorum"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -594,7 +595,7 @@ def _choose_leader(requests: list[Request]) -> Participant:
 def check_lease(context: CopyContext, record: VmRecord) -> None:
     """Raise `QuorumError` if the VM may have newer disks on another node."""
     if not context.state.status().has_quorum:
-        raise QuorumError("the cluster has no quorum", hint="formation status shows which voters are missing")
+        raise QuorumError(NO_QUORUM, hint="formation status shows which voters are missing")
     if record.placement is None or not record.placement.expires_ms:
         raise QuorumError("its node's lease on the VM has expired", hint="try again once the node has renewed it")
 

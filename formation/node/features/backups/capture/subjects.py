@@ -14,12 +14,15 @@ from formation.backup.keyring import Keyring
 from formation.core.app import AppRelease
 from formation.core.codec import encode
 from formation.core.errors import ConflictError
+from formation.core.event.pins import Pin
+from formation.core.failover import policy_of
 from formation.core.model.volume import VolumeRecord
 from formation.core.own_names import own_name
-from formation.core.spec import ROOT_DISK, VmSpec
+from formation.core.spec import ROOT_DISK, VmRecord, VmSpec, WhenCutOff
 from formation.core.spec.architectures import running_image
 from formation.core.units import MIB
 from formation.node.queries.local import LocalNode
+from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.runner.captures import Participant
 from formation.vmm.copies.runner.definitions import attachment_of
 from formation.vmm.copies.runner.job import check_lease
@@ -46,10 +49,11 @@ class Subject:
     capture: CaptureSince
 
 
-async def disks_of_vm(copies: Copies, disk_sets: DiskSets, vm_id: str, participant: Participant) -> Subject:
+async def disks_of_vm(local: LocalNode, copies: Copies, disk_sets: DiskSets, vm_id: str, participant: Participant) -> Subject:
     """Describe a local VM's disks. They have the keys of its points, so that both share their objects at a target."""
     context, record = copies.context, copies.copier.local_record(vm_id)
-    check_lease(context, record)
+    if local.state.is_left_behind() or not _needs_no_quorum(context, record):
+        check_lease(context, record)
     names, origin = _disk_names(record.spec), copies.copier.origin_of(vm_id)
 
     @asynccontextmanager
@@ -71,6 +75,17 @@ async def disks_of_vm(copies: Copies, disk_sets: DiskSets, vm_id: str, participa
         precopy=lambda since: checked(context.hypervisor.precopy(vm_id, since=since)),
         capture=lambda since: checked(copies.copier.captures.for_backup(vm_id, participant, since)),
     )
+
+
+def _needs_no_quorum(context: CopyContext, record: VmRecord) -> bool:
+    """Whether a VM runs here, or may start here without a quorum. A target needs no record in the state, unlike a point.
+
+    Any other VM may have failed over, and a backup of its old disks would pass for the newest.
+    """
+    runtime = context.runtimes.get(record.vm_id)
+    if runtime is not None and runtime.vm is not None and not runtime.vm.has_ended:
+        return True
+    return policy_of(record.spec).when_cut_off is WhenCutOff.RUN or context.state.view.pin(record.vm_id) is Pin.PINNED
 
 
 def _disk_names(spec: VmSpec) -> frozenset[str]:

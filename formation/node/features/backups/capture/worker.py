@@ -61,7 +61,7 @@ async def perform(
     if (volume := _find_volume(local, task)) is not None:
         subject = detached_volume(local, copies, disk_sets, volume)
     else:
-        subject = await disks_of_vm(copies, disk_sets, task.subject, participant)
+        subject = await disks_of_vm(local, copies, disk_sets, task.subject, participant)
     export = Export(copies=copies, task=task, subject=subject, coordinator=coordinator, reader=f"{caller}/{task.target}")
     tree = await (export.precopy() if task.kind == "precopy" else export.export())
     return replace(_result_of(participant), tree=tree, mirrored=participant.mirrored or UNSET)
