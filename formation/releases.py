@@ -66,6 +66,7 @@ class Capability(Enum):
     VOLUME_HISTORY = "0.4.0", "A volume's points keep their retention after it has left its VM."
     WORKFLOWS = "0.4.0", "Nodes carry out releases and other changes that an owner has signed once."
     MIRRORS = "0.5.0", "A node keeps the state in an app's host folders in a volume."
+    NEIGHBOURS = "0.5.0", "A new app prefers the node of the apps with which it shares a network or a directory."
     OPEN_TRIALS = "0.5.0", "A trial without a limit of its own lasts as long as its service makes progress."
     PROJECT_FILES = "0.5.0", "A release keeps the files that it was made from."
     SHORT_MESH_TTL = "0.5.0", "A node's DNS answers with mesh addresses expire after a second."

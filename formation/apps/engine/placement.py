@@ -68,12 +68,18 @@ def plan_with_placement(
         found = _estimate(plan, observed, widened, free)
     reasons = dict.fromkeys(found.without_stand_in, "no node has capacity for a second VM")
     plan = plan_release(target, observed, restart_reasons=reasons, removes_first=removes_first, is_revert=is_revert)
-    for each in candidates:
-        usable = found.nodes.get(each.spec.name, ())
-        others = set(unrestricted[each.spec.name]) - set(each.nodes)
-        if usable and others.difference(usable):
-            plan = _created_on(max(usable, key=lambda node_id: free[node_id][1]), each.spec.name, plan)
     notes = [*plan.notes, *found.doubts]
+    for each in candidates:
+        name, here = each.spec.name, observed.connected_node_id
+        usable, others = found.nodes.get(name, ()), set(unrestricted[name]) - set(each.nodes)
+        is_local = bool(usable) and _belongs_where_deployed(name, target, observed)
+        if is_local and here not in usable:
+            names = " or ".join(sorted(nodes[node_id]["name"] for node_id in usable))
+            notes.append(f"{own_name(name)} cannot run on the connected node, so its ports on 127.0.0.1 will be on {names}")
+        if is_local and here in usable and len({*usable, *others}) > 1:
+            plan, found.nodes[name] = _created_on(here, name, plan), (here,)
+        elif usable and others.difference(usable):
+            plan = _created_on(max(usable, key=lambda node_id: free[node_id][1]), name, plan)
     hosts = {vm.node_id for vm in observed.members()}.union(*found.nodes.values())
     notes += _mesh_notes(target, [row for node_id, row in nodes.items() if node_id in hosts])
     if removes_first and not found.problems:
@@ -110,6 +116,13 @@ def _with_ports(session: AppSession, app_vm: Candidate, target: Target) -> Candi
     return dataclasses.replace(
         app_vm, spec=spec, nodes=nodes, why_not="; ".join(f"{each['name']} {each['why']}" for each in verdicts)
     )
+
+
+def _belongs_where_deployed(name: str, target: Target, observed: Observed) -> bool:
+    """Whether a VM has a port on 127.0.0.1, by which its owner means this machine, and its app is not on another one yet."""
+    specs = (service.spec for service in target.services if name in (service.spec.name, service.spec.runs_in))
+    is_elsewhere = any(vm.node_id not in ("", observed.connected_node_id) for vm in observed.members())
+    return not is_elsewhere and any(spec.local_ports and not spec.clone_of and spec.scaling is None for spec in specs)
 
 
 def _created_on(node_id: str, name: str, plan: Plan) -> Plan:

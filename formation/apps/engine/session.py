@@ -79,6 +79,7 @@ class AppSession(Account):
             node_labels={row["node_id"]: labels_of(row) for row in nodes},
             nodes_without_sizing=tuple(nodes_older_than(Capability.SIZING.since, nodes)),
             nodes_without_app_vms=tuple(nodes_older_than(Capability.APP_VMS.since, nodes)),
+            connected_node_id=ports["node_id"],
             are_ports_routed=ports["is_routing"],
             origins=dict(self._origins),
         )

@@ -208,6 +208,7 @@ class Observed:
     nodes_without_sizing: tuple[str, ...] = ()
     """The names of the members whose version keeps all sizes fixed."""
     nodes_without_app_vms: tuple[str, ...] = ()
+    connected_node_id: str = ""
     are_ports_routed: bool = False
     """Whether the connected node answers on the ports of services that run elsewhere."""
     foreign_ports: Mapping[str, str] = field(default_factory=dict)

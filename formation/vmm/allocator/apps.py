@@ -10,9 +10,11 @@ from collections.abc import Iterable, Sequence
 
 from formation.core.app import AppRecord, Outcome, release_in_use
 from formation.core.failover import is_eligible
+from formation.core.model.vm_networks import DEFAULT_NETWORK
 from formation.core.model.workload.host.access import LAN_ADDRESS, allow_command
 from formation.core.spec import NodeRecord, PortMap, VmRecord, VmSpec
 from formation.core.spec.access import advertised_access, kind_of, required_access
+from formation.releases import Capability
 from formation.vmm.allocator.volumes import volume_rejections
 from formation.vmm.dependencies import StateView
 
@@ -46,7 +48,7 @@ def app_ranks(
 ) -> dict[str, tuple[int, ...]]:
     """Rank nodes by the app VMs of this app that they have, then by its other VMs, then by the services that they could take.
 
-    Last comes how much they allow the app.
+    Then comes how much they allow the app, and last how many of the apps that it uses they have.
 
     Args:
       others: the other placed VMs. The members of a spread group say nothing about where their app is.
@@ -66,7 +68,29 @@ def app_ranks(
         if not planned.runs_in and is_eligible(node, planned, owner) and not volume_rejections(view, owner, planned, (node,))
     )
     access_counts = {node.node_id: len(advertised_access(node.labels, owner, spec.app.app)) for node in nodes}
-    return {each: (app_vm_counts[each], vm_counts[each], possible_counts[each], count) for each, count in access_counts.items()}
+    counters = (app_vm_counts, vm_counts, possible_counts, access_counts, _neighbour_counts(view, owner, spec))
+    return {node.node_id: tuple(counts[node.node_id] for counts in counters) for node in nodes}
+
+
+def _neighbour_counts(view: StateView, owner: str, spec: VmSpec) -> Counter[str]:
+    """Count on each node the owner's other apps that share a network or a directory with this one."""
+    # An older node would choose another node, and each could wait for the other's claim.
+    if not view.has_level(Capability.NEIGHBOURS.since):
+        return Counter()
+    links = set().union(*map(_links_of, (spec, *_planned_specs(view, owner, spec))))
+    neighbours = set()
+    # The networks of an app VM are those of its containers.
+    for vm in view.vms() if links else ():
+        is_other_app = vm.owner == owner and vm.spec.app_name != spec.app_name and not vm.spec.clone_of
+        if is_other_app and vm.placement is not None and not links.isdisjoint(_links_of(vm.spec)):
+            neighbours.add((vm.placement.node_id, vm.spec.app_name or vm.spec.name))
+    return Counter(node_id for node_id, _ in neighbours)
+
+
+def _links_of(spec: VmSpec) -> set[tuple[str, str]]:
+    """Any VM is in the default network unless it says otherwise, so that one tells nothing."""
+    networks = {("network", name) for name in spec.networks if name != DEFAULT_NETWORK}
+    return networks | {("share", share.name) for share in spec.shares}
 
 
 def access_rejections(view: StateView, owner: str, spec: VmSpec) -> dict[str, str]:

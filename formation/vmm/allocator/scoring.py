@@ -9,7 +9,8 @@ the choices that it wins or had won.
 5. A GPU, and a fixed host port, belong to one VM.
 6. Among the nodes that fit, those that hold a copy of the VM's disks come first, even before a spread group.
 7. A dedicated CPU uses up as many vCPUs as the node offers per host CPU. One host CPU always stays shared.
-8. After copies and spread groups, an app's VMs prefer one node. They hash by their app, so even its first VMs agree.
+8. After copies and spread groups, an app's VMs prefer one node: that of the apps that it uses, if any. They hash by their
+app, so even its first VMs agree.
 9. A node on which a VM would not work is the last choice, unless it holds the best copy.
 """
 
