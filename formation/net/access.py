@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Collection, Mapping, Set
 
 import trio
 
@@ -20,6 +20,8 @@ class AllowedAccess:
     def __init__(self) -> None:
         self.by_app: Mapping[tuple[str, str], Permissions] = {}
         """The keys are the owner and the name."""
+        self.denied: Mapping[tuple[str, str], Collection[str]] = {}
+        """What has been withdrawn from each app. That includes the published ports that it would reach without a permission."""
         self.owners: Set[str] = frozenset()
         """The accounts that may allow access to their own apps."""
         self.confirmed_here: Set[tuple[str, str]] = frozenset()
@@ -35,10 +37,12 @@ class AllowedAccess:
         usable = {key: each.keys() - self.unusable for key, each in self.by_app.items()}
         return access_labels(usable, {key for key in self.confirmed_here if self.unusable.isdisjoint(self.by_app.get(key, ()))})
 
-    def replace(self, by_app: Mapping[tuple[str, str], Permissions]) -> None:
+    def replace(
+        self, by_app: Mapping[tuple[str, str], Permissions], denied: Mapping[tuple[str, str], Collection[str]] | None = None
+    ) -> None:
         """Put other permissions in force."""
-        if by_app != self.by_app:
-            self.by_app = by_app
+        if (by_app, denied or {}) != (self.by_app, self.denied):
+            self.by_app, self.denied = by_app, denied or {}
             self.changed.set()
             self.changed = trio.Event()
 

@@ -2,7 +2,8 @@
 
 The host itself and all private ranges, including the LAN and cloud metadata services, are blocked, because services there often
 trust callers by source address. Port 53 of the host's resolvers stays open for the guest's DNS. The VM's sandbox enforces the
-rules. `node.vm_reach` makes exceptions for all VMs, and an app's permissions for its own.
+rules. `node.vm_reach` makes exceptions for all VMs, and an app's permissions for its own. `home_ports` adds those that need
+no permission.
 """
 
 from __future__ import annotations
@@ -53,6 +54,8 @@ class HostNetwork:
 
     own: tuple[IPv4Address, ...]
     """The host's addresses, except those on loopback. `HOST_GATEWAY` leads to the first."""
+    published: tuple[IPv4Address, ...] = ()
+    """Those of them on which published ports listen, that of the default route first."""
     mesh: IPv4Network | None = None
     """The host may have a route into this range, as a device with rights that its guests lack."""
 

@@ -201,7 +201,11 @@ class IngressService:
         """Return whether HAProxy listens on a TCP port, or is about to."""
         settings = self.settings
         is_claimed = settings.is_on and str(port) in self.names.published and is_allowed(port, settings.port_ranges)
-        return self.is_on and (is_claimed or port in (settings.http_port, settings.https_port))
+        return (self.is_on and is_claimed) or port in self.ports_of_hostnames()
+
+    def ports_of_hostnames(self) -> list[int]:
+        """Return the ports for HTTP and HTTPS, if HAProxy listens on them or is about to."""
+        return [port for port in (self.settings.http_port, self.settings.https_port) if port and self.is_on]
 
     async def drain(self, vm_id: str) -> None:
         """Take a VM out of this node's rotation until `resume`, and wait for its requests. The caller sets the timeout.

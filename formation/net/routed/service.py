@@ -8,7 +8,7 @@ or is part of a large range, is relayed by the VM's own node too.
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from ipaddress import IPv4Address
@@ -23,6 +23,7 @@ from formation.core.linux.host_addresses import has_address, host_addresses
 from formation.core.model.workload.host.relayed_ports import IN_USE, NOT_ROUTING, OF_INGRESS, ONLY_FOR_ROOT
 from formation.core.spec import PortMap
 from formation.net.config.firewall import Grant
+from formation.net.config.home_ports import HomePort
 from formation.net.config.ports import routed_conflict
 from formation.net.config.visitor_rules import Visits
 from formation.net.config.visitors import UNKNOWN_VISITOR, is_outside, visitor_of
@@ -51,6 +52,8 @@ LOOK_S = 0.5
 REFRESH_S = 10.0
 # A guest that has just woken may still be reading its memory from a slow disk.
 HELD_TIMEOUT_S = 30.0
+# These problems of a port end by themselves.
+NODE_STARTING, OPENING = "the node is starting", "it is opening"
 
 
 class Owners(Protocol):
@@ -86,6 +89,8 @@ class RoutedPorts:
     streams: IngressStreams
     is_of_ingress: Callable[[int], bool]
     """Returns whether this node's ingress uses a TCP port."""
+    ports_of_hostnames: Callable[[], Collection[int]]
+    """Returns the ports on which this node's ingress serves hostnames."""
 
     def __post_init__(self) -> None:
         self._neighbours = Neighbours(self.net.listening.ipv4)
@@ -100,6 +105,10 @@ class RoutedPorts:
         self._grants: frozenset[Grant] = frozenset()
         self._mesh_peers: frozenset[str] = frozenset()
         self._visits = Visits()
+        self.home_ports: Mapping[str, frozenset[HomePort]] = {}
+        """The TCP ports on which this node answers for each of its owners, with those of its ingress."""
+        self.home_ports_changed = trio.Event()
+        """Set, and replaced, at each change."""
         self._last_hop = LastHop(state=self.state, net=self.net, mesh=self.mesh)
         self.paths = GuestPaths(
             node_id=self.node_id,
@@ -121,6 +130,11 @@ class RoutedPorts:
         """Return what the mesh firewall must open."""
         self._update_table()
         return self._grants
+
+    def ports(self) -> list[AppPort]:
+        """Return the fixed ports of the owners' running apps, on whichever machine they listen."""
+        self._update_table()
+        return self._ports
 
     def statuses(self) -> list[PortStatus]:
         """Return the status of each fixed port of the owners' running apps, except those of other machines' addresses."""
@@ -228,6 +242,17 @@ class RoutedPorts:
             self._mesh_peers = await self.mesh.ingress_peers() if is_on_mesh else frozenset()
             self._has_neighbour = bool(self._neighbours.find())
         self.adjust()
+        self._update_home_ports()
+
+    def _update_home_ports(self) -> None:
+        found = {account: set(map(HomePort, self.ports_of_hostnames())) for account in self.owners.accounts()}
+        for port in (each.port for each in self.statuses() if not each.problem and each.port.port.transport == "tcp"):
+            found[port.owner].add(HomePort(port.port.host_port, port.address))
+        home_ports = {account: frozenset(ports) for account, ports in found.items() if ports}
+        if home_ports != self.home_ports:
+            self.home_ports = home_ports
+            self.home_ports_changed.set()
+            self.home_ports_changed = trio.Event()
 
     def _note_neighbour(self) -> None:
         self._has_neighbour = bool(self._routed and self._neighbours.find())
@@ -297,7 +322,7 @@ class RoutedPorts:
         is_here = any(lease is not None and (port.port in lease.ports or not port.is_leased) for lease in leases)
         is_forwarded = port.key in (listeners or ()) and self._routed.get(port.address, {}).get(port.key) == port
         is_open = (is_here and port.is_leased) or is_forwarded
-        failed = "the node is starting" if listeners is None else listeners.problems.get(port.key, "it is opening")
+        failed = NODE_STARTING if listeners is None else listeners.problems.get(port.key, OPENING)
         problem = "" if is_open else self._why_not_wanted(port, reserved) or failed
         return PortStatus(port=port, is_here=is_here, is_live=any(map(self.names.is_live, machines)), problem=problem)
 

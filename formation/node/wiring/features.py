@@ -69,7 +69,7 @@ def list_features(node: Node) -> list[Feature]:
         backup_targets_feature(local, node.targets, vmm.copies, vmm.disks, vmm.folders, pack, imports, advertiser),
         membership_feature(local, key, advertiser, survey, vmm.why, vmm.disks),
         sharing_feature(local, vmm, advertiser),
-        access_feature(local, owners, net, network.lan, vmm.context.hypervisor, advertiser),
+        access_feature(local, owners, net, network.lan, routed, vmm.context.hypervisor, advertiser),
         ingress_feature(local, ingress, ingress_api, network.rotation, owners),
         apps_feature(local, routed, network.local_names, ports_api, ingress, zone, survey, port_tests, vmm.gate),
         docker_api_feature(Readers(local, net, vmm, pack, owners)),

@@ -131,6 +131,7 @@ def build_network(
         suffix=settings.dns.suffix,
         streams=ingress.streams,
         is_of_ingress=ingress.uses_port,
+        ports_of_hostnames=ingress.ports_of_hostnames,
     )
     net.forwarder, mesh.grants = routed, lambda: routed.grants() | ingress.device_grants()
     mesh.visits, ingress.connect_for = routed.visits, routed.paths.connect_for

@@ -128,3 +128,18 @@ def test_app_reaches_its_host_and_lan_only_while_it_is_allowed_to() -> None:
         cellar.run("ip address flush eth0; ip address add 192.168.1.77/24 dev eth0; ip route add default via 192.168.1.1")
         wait_for(lambda: fetch(cellar, "172.17.0.1:8000") == ["cellar"], what="the gateway follows the new address")
         assert run(cellar, "cat /proc/sys/kernel/random/boot_id") == boot_id != ""
+
+
+def test_app_reaches_its_owners_published_ports_at_either_machine_without_a_permission() -> None:
+    with home_lan() as lan:
+        attic, cellar = prepare(lan)
+        attic.formation("up", cwd=lan.project("other", OTHER + "x-formation: {require: {node: attic}}"))
+        plain = HOME.partition("    environment:")[0]
+        attic.formation("up", cwd=lan.project("home", plain + "x-formation: {require: {node: cellar}}"))
+        published = [f"{node.address}:8080" for node in (attic, cellar)]
+        programs = [f"{node.address}:8000" for node in (attic, cellar)]
+        for vm in ("home-app", "other-app"):
+            wait_for(lambda vm=vm: fetch(attic, *published, vm=vm) == ["other"] * 2, what=f"{vm} reaches the port")
+            assert fetch(attic, *programs, "192.168.1.20:8000", vm=vm) == ["none"] * 3
+        attic.formation("app", "deny", "home", "host")
+        wait_for(lambda: fetch(attic, *published) == ["none"] * 2, what="the denial applies")

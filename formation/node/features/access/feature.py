@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from formation.net.lan.service import LanService
+from formation.net.routed.service import RoutedPorts
 from formation.net.service import NetService
 from formation.node.advertise import Advertiser
 from formation.node.feature import Feature
@@ -19,10 +20,16 @@ from formation.vmm.hypervisor.interface import Hypervisor
 
 
 def access_feature(
-    local: LocalNode, owners: OwnerSettings, net: NetService, lan: LanService, hypervisor: Hypervisor, advertiser: Advertiser
+    local: LocalNode,
+    owners: OwnerSettings,
+    net: NetService,
+    lan: LanService,
+    routed: RoutedPorts,
+    hypervisor: Hypervisor,
+    advertiser: Advertiser,
 ) -> Feature:
     """Declare the feature."""
-    store, keeper = AccessStore(local, owners, net.access), EgressKeeper(local, net, hypervisor)
+    store, keeper = AccessStore(local, owners, net.access), EgressKeeper(local, net, routed, hypervisor)
     advertise = partial(advertiser.publish_change, what="an app's access has changed")
     publisher = AccessPublisher(local, owners, net.access, advertise)
     return Feature(

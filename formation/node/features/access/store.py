@@ -161,4 +161,4 @@ class AccessStore:
             if allowed := shared.allowed | here.allowed:
                 allowed_by_app[key] = allowed
         access.confirmed_here = confirmed_here
-        access.replace(allowed_by_app)
+        access.replace(allowed_by_app, {key: denied for key in grants if (denied := self.denied(*key))})

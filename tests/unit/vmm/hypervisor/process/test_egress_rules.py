@@ -17,7 +17,8 @@ import pytest
 
 from formation.core.model.workload.gate import Gate
 from formation.core.model.workload.host.access import PERMISSION_COUNT_MAX
-from formation.net.config.egress import HostNetwork, permitted_rules
+from formation.net.config.egress import HOST_ADDRESS_COUNT_MAX, HostNetwork, permitted_rules
+from formation.net.config.home_ports import RULE_COUNT_MAX, HomePort, home_rules
 from formation.net.linux.namespace import make_namespace, remove_namespace, within
 from formation.vmm.hypervisor.process.jail import find_jail, make_sandbox
 from formation.vmm.hypervisor.process.user_network import egress_rules, gating
@@ -134,3 +135,13 @@ def test_gateway_leads_to_the_present_address_of_the_host_and_never_to_its_loopb
         assert process.evaluate("receive()") == str((b"hello", (GATEWAY, 514)))
     process.allow("host", host=NEW_HOST)
     assert [process.connect(GATEWAY), process.connect(HOST)] == [NEW_HOST, "PermissionError"]
+
+
+def test_the_most_rules_for_published_ports_and_permissions_are_in_force_together(process: Process) -> None:
+    own = tuple(IPv4Address(HOST) + 100 * index for index in range(HOST_ADDRESS_COUNT_MAX))
+    host = HostNetwork(own=own, published=own[:1])
+    published = home_rules([HomePort(80 + index) for index in range(RULE_COUNT_MAX)], host, others=[IPv4Address(NEW_HOST)])
+    permitted = permitted_rules([f"host:{9000 + index}" for index in range(PERMISSION_COUNT_MAX)], host)
+    egress_rules.set_rules(process.path, (*published, *permitted), reach=())
+    assert [process.connect(each) for each in (HOST, NEW_HOST, NAS)] == [HOST, HOST, "PermissionError"]
+    assert [process.connect(HOST, port) for port in (22, 9000)] == ["PermissionError", "ConnectionRefusedError"]
