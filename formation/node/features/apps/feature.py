@@ -10,6 +10,7 @@ from formation.net.dns.zone import Zone
 from formation.net.ingress.service import IngressService
 from formation.net.routed.service import RoutedPorts
 from formation.node.feature import Feature, Findings
+from formation.node.features.apps.closed_ports import ClosedPorts
 from formation.node.features.apps.gate import GateApi
 from formation.node.features.apps.port_checks import PortChecks
 from formation.node.features.apps.ports import PortsApi
@@ -48,13 +49,15 @@ def apps_feature(
     gate.serve()
     port_checks = PortChecks(local, routed)
     port_checks.serve()
-    port_tasks = [Task("port routing", routed.run)]
+    closed_ports = ClosedPorts(local, routed, port_checks)
+    port_tasks = [Task("port routing", routed.run), Task("closed ports", closed_ports.run)]
     if local_names is not None:
         port_tasks.append(Task("names on the LAN", local_names.run))
     return Feature(
         name="apps",
         port_tasks=port_tasks,
         routes=[*AppRecords(local).routes(), *routing.routes(), *ports.routes(), *port_checks.routes(), *gate.routes()],
+        problems=[closed_ports.problems],
         probes=[partial(network_checks, local, ingress, tests)],
         checks=[partial(_visitors, local, zone, survey), partial(_file_servers, local)],
     )

@@ -67,21 +67,25 @@ class PortChecks:
         """
         if request.account_id not in self._routed.owners.accounts():
             check_admin(request, "check its ports")
-        local, check = self._local, parse_body(request.body, PortCheck)
-        others: list[CheckedNode] = []
+        own, *others = (await self.ask_all(parse_body(request.body, PortCheck))).values()
+        return [own, *sorted(others, key=lambda each: each["name"])]
+
+    async def ask_all(self, check: PortCheck) -> dict[str, CheckedNode]:
+        """Return the verdicts by node id, with this node's first."""
+        local, others = self._local, dict[str, CheckedNode]()
 
         async def ask(node_id: NodeId) -> None:
             with trio.move_on_after(TIMEOUT_S), suppress(FormationError):
                 raw = await local.p2p.request(node_id, PROTOCOL, encode(check), response_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
                 if len((verdicts := decode(raw, PortVerdicts)).problems) == len(check.ports):
-                    others.append(self._shown(node_id, verdicts))
+                    others[node_id] = self._shown(node_id, verdicts)
 
         async with trio.open_nursery() as nursery:
             for node_id in map(NodeId, sorted(self._routed.visits().trusted_node_ids - {local.node_id})):
                 node = local.state.view.node(node_id)
                 if node is not None and Capability.VISITORS.is_in(node.version) and local.liveness.is_live(node_id):
                     nursery.start_soon(ask, node_id)
-        return [self._shown(local.node_id, self._judge(check)), *sorted(others, key=lambda each: each["name"])]
+        return {local.node_id: self._shown(local.node_id, self._judge(check)), **others}
 
     async def _respond(self, caller: NodeId, payload: bytes) -> bytes:
         if caller not in self._routed.visits().trusted_node_ids:

@@ -19,6 +19,11 @@ ONLY_FOR_ROOT = "only root may listen on it"
 OF_INGRESS = "the ingress uses it"
 NO_ADDRESS = "it does not have the address"
 NOT_ROUTING = 'node.route_ports is not "on"'
+PORT_FIXES = {
+    IN_USE: "stop that process, such as a Docker container, or publish another port",
+    ONLY_FOR_ROOT: "publish a port from 1024 up, or run that node as root",
+    OF_INGRESS: "publish another port, use x-formation.hostname, or remove that node's ingress role",
+}
 
 _PORT_MAX = 65_535
 _Port = Annotated[int, msgspec.Meta(ge=1, le=_PORT_MAX)]
