@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from formation.api.cluster import RECOVER_CLUSTER, RecoveryPlan
-from formation.api.node import GET_STATUS
+from formation.api.cluster import GET_VOTERS, RECOVER_CLUSTER, RecoveryPlan
+from formation.api.node import GET_STATUS, LIST_NODES, Trouble
 from formation.apps.recovery.home import Shortfall
 from formation.cli.apps.applying import apps_of
 from formation.cli.cluster import recover as successor
@@ -100,6 +100,16 @@ class LostMachines:
             self._cli.out.warn(text)
         refusal = UsageError("the cluster works again, but its apps need a confirmation", hint="formation recover --yes")
         return yes or not unasked or is_confirmed(self._cli, "Continue?", refusal=refusal, declined="The apps stay down.")
+
+    def fix_of(self, trouble: Trouble) -> str:
+        """Return the fix of a problem that is left. That of an absent machine would name this command again."""
+        if not (node_id := trouble.get("node_id")):
+            return trouble["hint"]
+        api = self._cli.client
+        name = next((row["name"] for row in api.fetch(LIST_NODES) if row["node_id"] == node_id), node_id)
+        has_vote = any(seat["node_id"] == node_id for seat in api.fetch(GET_VOTERS)["seats"])
+        command = f"formation voter remove {name} --dismiss" if has_vote else f"formation voter dismiss {name}"
+        return f"it can still return; if it is gone for good, run {command}"
 
     def print_next_steps(self) -> None:
         """Say what the other machines need."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from formation.api.node import GET_STATUS
+from formation.api.node import GET_STATUS, for_people
 from formation.cli.apps.applying import Timeout, live_progress, parse_timeout_s
 from formation.cli.backups.choice import From
 from formation.cli.backups.points import KeyFile, backups_of, decryption_key
@@ -162,9 +162,9 @@ def _conclude(cli: Cli, lost: LostMachines, shortfalls: list[Shortfall]) -> int:
     for shortfall in shortfalls:
         cli.out.warn(shortfall.text)
         cli.out.remark(f"  Fix: {shortfall.hint}")
-    for trouble in api.fetch(GET_STATUS)["warnings"]:
+    for trouble in for_people(api.fetch(GET_STATUS)["warnings"]):
         if trouble.get("kind") not in (None, "recovery"):
-            cli.out.warn(f"{trouble['text']} ({trouble['hint']})")
+            cli.out.warn(f"{trouble['text']} ({lost.fix_of(trouble)})")
     lost.print_next_steps()
     if shortfalls:
         raise FormationError("not everything is as before", hint="each warning above has its fix")

@@ -31,6 +31,7 @@ UNSAVED_PREFIXES = (
     recovery.KEY_PREFIX,
     entries.KEY_PREFIX,
     "app-move/",
+    "app-handover/",
     tag.KEY_PREFIX,
     tag.LIST_KEY_PREFIX,
     builds.BUILDS_KEY_PREFIX,
