@@ -211,6 +211,8 @@ class ProjectInputs:
 
     read_files: Mapping[Path, bytes] = field(repr=False)
     """The Compose files and variable files."""
+    yaml_files: frozenset[Path]
+    """The former, with those that are included or extended."""
     named_paths: tuple[Path, ...]
     """The secrets, configs and build contexts of all services, and the variable files of inactive ones."""
     compose_files: tuple[Path, ...]

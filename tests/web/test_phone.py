@@ -191,6 +191,7 @@ def test_a_phone_stops_edits_updates_and_rolls_back_an_app(home):
         look(window, "apps")
         choose(window, "Details of notes")
 
+        see(window, "summary", "compose.yaml")
         choose(window, "Edit")
         see(window, "h1", "Edit notes")
         fill(window, "variables", "TITLE=Chores")

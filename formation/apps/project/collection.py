@@ -11,6 +11,8 @@ import stat
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from formation.apps.project.contents import KeptFile, KeptProject
 from formation.compose.definition import AppDefinition, ProjectInputs
 from formation.core.app import MountKind, ServiceRelease
@@ -32,6 +34,7 @@ def collect_project(app: AppDefinition, services: Sequence[ServiceRelease]) -> K
         raise UsageError("it was not loaded from files")
     places = _places_of_read_files(inputs, directory)
     files = {places[path]: _kept(places[path], _mode_of(path), content) for path, content in inputs.read_files.items()}
+    files |= {places[path]: replace(files[places[path]], is_compose=True) for path in inputs.yaml_files}
     env_files = [places.get(path, path) for path in inputs.env_files]
     if inputs.shell_variables:
         if not env_files and directory / ".env" in files:
@@ -58,7 +61,7 @@ def _places_of_read_files(inputs: ProjectInputs, directory: Path) -> dict[Path, 
     places = {}
     for index, path in enumerate(inputs.read_files, start=1):
         is_pipe = not path.is_absolute() or path.is_relative_to("/dev") or path.is_relative_to("/proc")
-        suffix = "yaml" if path in inputs.compose_files else "env"
+        suffix = "yaml" if path in inputs.yaml_files else "env"
         places[path] = directory / f"piped-{index}.{suffix}" if is_pipe else Path(os.path.normpath(path))
     return places
 

@@ -41,6 +41,7 @@ class KeptFile(msgspec.Struct, frozen=True, kw_only=True):
     """With the type, as in `st_mode`."""
     content: bytes = b""
     """For a link, its target."""
+    is_compose: bool = False
 
     @property
     def path(self) -> Path:

@@ -136,8 +136,8 @@ class Actions:
                 self._channel.warn(project.describe(each))
             plan = self._without_access(replace(self._apps.plan(definition), command=project.command), "up")
         self._confirm(plan, f"Deploy {self._name}?", "Deploy")
-        project.save()
-        return self._apply(plan)
+        with project.deploying():
+            return self._apply(plan)
 
     def _without_access(self, plan: AppPlan, command: str) -> AppPlan:
         """Drop the optional permissions, turn empty host folders into volumes, and raise if the plan still needs access."""

@@ -20,14 +20,14 @@ from formation.compose.definition import AppDefinition, Finding
 from formation.compose.load.model import SHOWN_ERROR_COUNT_MAX, ComposeError
 from formation.compose.names import app_label
 from formation.core.app import AppRecord
-from formation.core.errors import UsageError
+from formation.core.errors import FormationError, UsageError
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.os_errors import host_errors
 from formation.core.files.user_file import MissingFileError, read_user_bytes, read_user_text
 
 PROJECTS_NAME = "formation-apps"
 COMPOSE_NAME, VARIABLES_NAME = "compose.yaml", ".env"
-PREVIOUS_SUFFIX = ".previous"
+PREVIOUS_SUFFIX, FAILED_SUFFIX = ".previous", ".failed"
 FILE_SIZE_MAX_BYTES = 512 * 1024
 # A trial record has both files as JSON, in which one byte can take six.
 TRIAL_SIZE_MAX_BYTES = 16 * FILE_SIZE_MAX_BYTES
@@ -74,6 +74,20 @@ class PastedProject:
         """Store the files, and keep those that they replace."""
         replaced = {name: text for name, text in _confirmed_texts(self._app).items() if text not in (None, self._texts[name])}
         self._write({name + PREVIOUS_SUFFIX: text for name, text in replaced.items()} | self._texts)
+
+    @contextmanager
+    def deploying(self) -> Iterator[None]:
+        """Save the files. If their release fails, the earlier ones return, and these are kept beside them."""
+        earlier = _confirmed_texts(self._app)
+        self.save()
+        try:
+            yield
+        except FormationError as exc:
+            # After a retryable error the release goes on. Another edit may have come meanwhile.
+            if not exc.retryable and earlier[COMPOSE_NAME] is not None and _confirmed_texts(self._app) == self._texts:
+                failed = {name + FAILED_SUFFIX: text for name, text in self._texts.items() if text != earlier[name]}
+                self._write(failed | earlier)
+            raise
 
     def describe(self, finding: Finding) -> str:
         """Word a warning or an error by the fields of the form."""

@@ -13,11 +13,15 @@ import msgspec
 from formation.api.node import GET_STATUS
 from formation.apps.backups.catalog import CLUSTER
 from formation.apps.engine.heartbeat import resume_command
+from formation.apps.engine.session import AppSession
+from formation.apps.project.listing import listed_files
+from formation.apps.project.storage import fetch_project
 from formation.apps.status.app_status import app_history
 from formation.cli.dashboard.channel import Channel, shortened
 from formation.cli.dashboard.pasted import may_paste, stored_compose
 from formation.client.cloud import Cloud
 from formation.client.vms.log_lines import SHELL_OFFER
+from formation.core.app import AppRelease, release_in_use
 from formation.core.errors import FormationError
 
 POLL_S = 4.0
@@ -32,6 +36,9 @@ class Watch:
 
     def __init__(self, cloud: Cloud, channel: Channel, app: str, *, shows_files: bool) -> None:
         self._cloud, self._channel, self._app, self._shows_files = cloud, channel, app, shows_files
+        self._project = ""
+        self._files: dict[str, Any] = {}
+        """The listing of that project."""
 
     def run(self) -> NoReturn:
         """Send the details whenever they change."""
@@ -57,7 +64,19 @@ class Watch:
             "drills": drills,
             "updates": msgspec.to_builtins(updates) | {"policy": str(updates.policy or "")},
             "compose": stored_compose(record.name) if self._shows_files and may_paste(record) else "",
+            "files": self._kept_files(release_in_use(record.releases)) if self._shows_files else {},
         }
+
+    def _kept_files(self, release: AppRelease) -> dict[str, Any]:
+        """List a release's files. Only Compose files have their text, because the others may be secrets."""
+
+        def read() -> dict[str, Any]:
+            session = AppSession(self._cloud.api, lambda: self._cloud.signer, self._app)
+            return {"rows": list(map(asdict, listed_files(fetch_project(session, release))))}
+
+        if release.project and (release.project != self._project or "error" in self._files):
+            self._project, self._files = release.project, self._or_error(read)
+        return self._files if release.project else {}
 
     def _follow_backups(self) -> None:
         """A target's provider may charge for each listing, so the list is read again only after a new backup."""

@@ -26,6 +26,7 @@ def inputs_of(
     mentioned = _mentioned_names(project.read_files.values()) | {"DOCKER_DEFAULT_PLATFORM"}
     return ProjectInputs(
         read_files=project.read_files,
+        yaml_files=project.yaml_files,
         named_paths=(*project.named_paths, *project.inactive_paths),
         compose_files=() if is_usual else project.files,
         env_files=tuple(Path(os.path.normpath(each)) for each in env_files),

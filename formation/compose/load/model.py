@@ -142,7 +142,8 @@ class Project:
     is_confined: bool = False
     """It may use no path outside `directory`."""
     read_files: Mapping[Path, bytes] = field(default_factory=dict, repr=False)
-    """As in `Report`."""
+    yaml_files: frozenset[Path] = frozenset()
+    """Both are as in `Report`."""
     inactive_paths: tuple[Path, ...] = ()
     """Like `named_paths`, for the inactive services."""
 
@@ -189,6 +190,8 @@ class Report:
     """If it is set, the project may use no path outside this directory."""
     read_files: dict[Path, bytes] = field(default_factory=dict, repr=False)
     """The content of each file, from the moment when it was read."""
+    yaml_files: set[Path] = field(default_factory=set)
+    """Those of them that are Compose files."""
     _value_count: int = 0
     _text_size_bytes: int = 0
 

@@ -100,6 +100,7 @@ def load_project(
         warnings=_distinct(report.warnings),
         is_confined=is_confined,
         read_files=report.read_files,
+        yaml_files=frozenset(report.yaml_files),
         inactive_paths=tuple(sorted(inactive_paths)),
     )
 

@@ -68,6 +68,7 @@ def read_documents(path: Path, report: Report, *, named_at: Location | None = No
     except UsageError as exc:
         raise report.fatal(named_at or Location(path, 0), exc.message, exc.hint) from None
     report.note_read(path, text)
+    report.yaml_files.add(path)
     return parse_documents(text, path, report)
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from formation.apps.project import collection
 from formation.apps.project.contents import path_of
+from formation.apps.project.listing import listed_files
 from formation.cli.main import run_command_line
 from formation.compose.app import load_app
 from formation.core.app import BindMount, MountKind, ServiceRelease
@@ -140,6 +141,14 @@ async def test_a_piped_file_and_a_chosen_name_are_kept(project, autojump_clock, 
         written = await me.call(me.apps.write_files, "piped", tmp_path / "out")
         assert written.command == "formation up -p piped -f piped-1.yaml"
         assert (tmp_path / "out/piped-1.yaml").read_text() == "services: {web: {image: 'web:1'}}"
+
+
+def test_a_listing_has_the_text_of_compose_files_only(tmp_path):
+    lay_out(tmp_path)
+    kept = collection.collect_project(load_app(directory=tmp_path / "shop", environ={"QUOTED": "canary"}), [])
+    listed = {each.name: each.text for each in listed_files(kept)}
+    assert [name for name, text in listed.items() if text] == ["../common/db.yaml", "compose.override.yaml", "compose.yaml"]
+    assert ("web.env" in listed, "canary" in str(listed)) == (True, False)
 
 
 def test_a_large_directory_is_left_out_whole_and_data_is_not_read(tmp_path):

@@ -9,7 +9,7 @@ import pytest
 from formation.apps.deploy.data.renaming import origin_of
 from formation.cli.dashboard import pasted
 from formation.cli.dashboard.pasted import PastedProject, may_paste, stored_compose
-from formation.core.errors import UsageError
+from formation.core.errors import FormationError, UsageError
 
 WEB = "services:\n  web:\n    image: nginx:${TAG}\n    environment: {PASSWORD: '${PASSWORD:?}'}\n"
 
@@ -36,6 +36,29 @@ def test_new_variables_override_the_stored_ones_and_drop_none(directory):
         ".env.previous": "PASSWORD=hunter2\nTAG=1\n",
     }
     assert {path.stat().st_mode & 0o777 for path in directory.iterdir()} == {0o600}
+
+
+def fail_to_deploy(project, meanwhile=lambda: None):
+    def deploy():
+        with project.deploying():
+            meanwhile()
+            raise FormationError("it did not become healthy")
+
+    with pytest.raises(FormationError, match="healthy"):
+        deploy()
+
+
+def test_failed_edits_leave_the_working_files_in_place(directory):
+    for variables in ("TAG=2", "TAG=3"):
+        fail_to_deploy(PastedProject("shop", WEB.replace("web", "site"), variables))
+    files = files_in(directory)
+    assert (files["compose.yaml"], files[".env"]) == (WEB, "PASSWORD=hunter2\nTAG=1\n")
+    assert (files["compose.yaml.failed"], files[".env.failed"]) == (WEB.replace("web", "site"), files[".env"] + "TAG=3\n")
+
+
+def test_a_failure_does_not_undo_a_later_edit(directory):
+    fail_to_deploy(PastedProject("shop", WEB, "TAG=2"), lambda: PastedProject("shop", "# from another window", "").save())
+    assert stored_compose("shop") == "# from another window"
 
 
 def test_a_plan_that_is_not_confirmed_changes_no_file(directory):

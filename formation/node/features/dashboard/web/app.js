@@ -36,7 +36,7 @@ export function appPage(model, name, feed, act) {
     feed.error && h("div.panel", { key: "error" }, errorText(feed.error)),
     servicePanel(view),
     logPanel(view),
-    isOriginal && [backupPanel(view), updatePanel(view), releasePanel(view)],
+    isOriginal && [backupPanel(view), updatePanel(view), releasePanel(view), filePanel(view)],
     !mayAct && h("p.aside", { key: "read-only" }, "This session is read-only. For buttons, sign in with ", h("code", null, "--allow-actions")),
   ]);
 }
@@ -177,6 +177,20 @@ function releasePanel({ details, button }) {
       outcome === "applied" && !isCurrent && button("Roll back", "rollback", { release: number }, { "aria-label": `Roll back to release ${number}` }),
     ]);
   return section("releases", "Releases", h("ul.rows", null, details.releases.map(row).reverse()));
+}
+
+function filePanel({ app, details }) {
+  const { rows, error } = details.files ?? {};
+  const row = ({ name, text }) => h("li", { key: name }, text ? h("details.file", null, h("summary", null, name), h("pre", null, text)) : name);
+  return (
+    (rows || error) &&
+    section(
+      "files",
+      "Files",
+      error ? errorText(error) : h("ul.rows", { key: "rows" }, rows.map(row)),
+      h("p.aside", { key: "command" }, "To write them to a directory: ", h("code", null, `formation app files ${app.name} DIRECTORY`)),
+    )
+  );
 }
 
 // The problem of a machine that is away stands for all that it causes.
