@@ -22,9 +22,9 @@ from formation.client.trees.undo import Undo, decode_undo
 from formation.core.errors import FormationError, UsageError
 from formation.core.model.guest_exec import Frame, Kind
 from formation.core.trees.entries import Entry
-from formation.core.trees.wire import Op, encode
+from formation.core.trees.wire import Op, decode_attributes, encode
 from formation.vmm.disks.mirrors.messages import Status, parse_status
-from formation.vmm.disks.mirrors.remote import decode_attributes, encode_attributes
+from formation.vmm.disks.mirrors.remote import encode_attributes
 from tests.fuzz.documents import Take, refusing
 from tests.fuzz.files import _CONTEXT, _short, _with_checksums
 

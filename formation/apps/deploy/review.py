@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from formation.apps.access.plan import AccessPlan, needs_of_files, plan_access
-from formation.apps.deploy.data.move_record import unfinished_move_questions
+from formation.apps.deploy.data.move_record import handover_questions, unfinished_move_questions
 from formation.apps.deploy.data.orphans import orphan_questions
 from formation.apps.deploy.data.outside_paths import outside_file_questions
 from formation.apps.deploy.data.renaming import find_renaming
@@ -119,6 +119,7 @@ def _collect_questions(session: AppSession, draft: Draft, identity: _Identity, a
     questions += draft.wanted.questions
     if not draft.request.is_move:
         questions += unfinished_move_questions(session, draft.observed)
+        questions += handover_questions(session, draft.observed)
     questions += orphan_questions(session, draft.wanted.target, draft.observed)
     return tuple(questions)
 

@@ -64,7 +64,7 @@ class Containers:
                 except HostError as exc:
                     failures.append(exc)
             if group is not groups[-1]:
-                self._await_health(group)
+                self.await_health(group)
         if failures:
             raise failures[0]
 
@@ -78,16 +78,22 @@ class Containers:
         if container.restart != former.restart:
             self.docker.run("update", f"--restart={former.restart}", container.id)
         if former.was_running and not container.state.running:
-            for is_taken in poll(lambda: any(_is_taken(*port) for port in container.ports), timeout_s=WAIT_S_MAX):
-                if not is_taken:
-                    break
+            await_ports(container.ports)
             self.docker.run("start", container.id)
 
-    def _await_health(self, group: Sequence[Container]) -> None:
+    def await_health(self, group: Sequence[Container]) -> None:
+        """Wait until none of these is in the start period of its health check."""
         ids = {each.id for each in group}
         for containers in poll(self.read, timeout_s=WAIT_S_MAX, interval_s=_POLL_INTERVAL_S):
             if not any(each.health == "starting" for each in containers if each.id in ids):
                 return
+
+
+def await_ports(ports: Sequence[tuple[str, int, str]]) -> None:
+    """Wait until the node has closed these ports."""
+    for is_taken in poll(lambda: any(_is_taken(*port) for port in ports), timeout_s=WAIT_S_MAX):
+        if not is_taken:
+            return
 
 
 def _is_taken(address: str, port: int, transport: str) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 import tarfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from tempfile import TemporaryFile
 from typing import IO, TypeVar
@@ -25,6 +25,7 @@ _EXIT_TIMEOUT_S = 2.0
 _CAUSE_LENGTH_MAX = 300
 _PREFIXES = ("", "k", "M", "G", "T", "P")
 _SIZE = re.compile(r"^(\S+) (\d+(?:\.\d+)?(?:e\+\d\d)?)([kMGTP]?)B$", re.MULTILINE)
+MOUNT_POINT = "/volume"
 _EMPTY_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
 _HINT = "check that `docker ps` works for this user"
 
@@ -34,7 +35,7 @@ class Docker:
 
     def __init__(self) -> None:
         if not (path := find_program("docker")):
-            raise HostError("cannot move from Docker: docker is not installed", hint="run this on the machine that has Docker")
+            raise HostError("cannot use Docker: docker is not installed", hint="run this on the machine that has Docker")
         self._path = path
 
     def inventory(self, project: str) -> Inventory:
@@ -55,6 +56,10 @@ class Docker:
         """Read all containers."""
         return sorted(self._list("container", list[Container], "--all"), key=lambda each: each.name)
 
+    def volume_names(self) -> set[str]:
+        """Return the names of all volumes."""
+        return set(self.run("volume", "ls", "--quiet").decode(errors="replace").split())
+
     def image(self, reference: str) -> Image | None:
         """Return the image with this id or tag, if Docker has it."""
         return next(iter(self._inspect("image", [reference], list[Image])), None)
@@ -68,15 +73,29 @@ class Docker:
         Args:
           reader: the name of that container and its image. A killed command may have left them.
         """
-        self._remove_reader(reader)
+        with (
+            self.mounted(reader, "type=volume", f"source={name}", "readonly", "volume-nocopy"),
+            self.stream("cp", f"{reader}:{MOUNT_POINT}/{subpath}/.", "-") as archive,
+        ):
+            yield archive
+
+    @contextmanager
+    def mounted(self, container: str, *options: str) -> Iterator[None]:
+        """Provide a container of an `empty_image` that never runs, and has a mount with these options at `MOUNT_POINT`."""
+        with self.empty_image(container):
+            mount = mount_flag(*options, f"target={MOUNT_POINT}")
+            self.run("create", f"--name={container}", "--network=none", "--pull=never", mount, container, "none")
+            yield
+
+    @contextmanager
+    def empty_image(self, name: str) -> Iterator[None]:
+        """Provide an image without files. A killed command may have left it, and a container of the same name."""
+        self.remove_empty(name)
         try:
-            self.run("import", "-", reader, stdin=_EMPTY_ARCHIVE)
-            mount = f"--mount=type=volume,source={name},target=/volume,readonly,volume-nocopy"
-            self.run("create", f"--name={reader}", "--network=none", "--pull=never", mount, reader, "none")
-            with self.stream("cp", f"{reader}:/volume/{subpath}/.", "-") as archive:
-                yield archive
+            self.run("import", "-", name, stdin=_EMPTY_ARCHIVE)
+            yield
         finally:
-            self._remove_reader(reader)
+            self.remove_empty(name)
 
     def run(self, *arguments: str, stdin: bytes = b"", may_miss: bool = False) -> bytes:
         """Run a command, and return its output. With `may_miss`, an object that does not exist is no error."""
@@ -110,11 +129,37 @@ class Docker:
                 errors.seek(0)
                 raise _failure(arguments, errors.read())
 
-    def _start(self, arguments: Sequence[str], *, stdin: int, stderr: int | IO[bytes]) -> subprocess.Popen[bytes]:
+    @contextmanager
+    def feed(self, *arguments: str) -> Iterator[Callable[[bytes], object]]:
+        """Yield what writes a command's input. After an error in the block, the command is killed."""
+        with (
+            TemporaryFile() as errors,
+            self._start(arguments, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=errors) as process,
+        ):
+            assert process.stdin is not None
+            try:
+                with suppress(BrokenPipeError):
+                    yield process.stdin.write
+                    process.stdin.close()
+                is_complete = process.stdin.closed
+                process.wait(COMMAND_TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                raise HostError(f"docker {arguments[0]} did not end in {COMMAND_TIMEOUT_S:.0f} s", hint=_HINT) from None
+            finally:
+                process.kill()
+                with suppress(BrokenPipeError):
+                    process.stdin.close()
+            if process.returncode or not is_complete:
+                errors.seek(0)
+                raise _failure(arguments, errors.read())
+
+    def _start(
+        self, arguments: Sequence[str], *, stdin: int, stdout: int = subprocess.PIPE, stderr: int | IO[bytes]
+    ) -> subprocess.Popen[bytes]:
         try:
             # A second Ctrl-C must not reach the commands that undo a move.
             command = [self._path, *arguments]
-            return subprocess.Popen(command, stdin=stdin, stdout=subprocess.PIPE, stderr=stderr, start_new_session=True)
+            return subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=stderr, start_new_session=True)
         except OSError as exc:
             raise HostError(f"cannot run docker: {exc.strerror}", hint=_HINT) from exc
 
@@ -137,12 +182,19 @@ class Docker:
             return {name: round(float(number) * 1000 ** _PREFIXES.index(prefix)) for name, number, prefix in found}
         return {}
 
-    def _remove_reader(self, name: str) -> None:
+    def remove_empty(self, name: str) -> None:
+        """Remove an `empty_image` and its container."""
         with suppress(HostError):
             self.run("container", "rm", name, may_miss=True)
             self.run("image", "rm", name, may_miss=True)
 
 
+def mount_flag(*options: str) -> str:
+    """Return a `--mount` flag. Its value is a line of CSV, so a path may have commas."""
+    return "--mount=" + ",".join('"' + option.replace('"', '""') + '"' for option in options)
+
+
 def _failure(arguments: Sequence[str], errors: bytes) -> HostError:
-    cause = " ".join(errors.decode(errors="replace").split())[:_CAUSE_LENGTH_MAX]
+    # Compose prints its progress before the cause.
+    cause = " ".join(errors.decode(errors="replace").split())[-_CAUSE_LENGTH_MAX:]
     return HostError(f"docker {arguments[0]} failed: {cause or 'it gave no reason'}", hint=_HINT)

@@ -9,13 +9,9 @@ Rules:
 
 from __future__ import annotations
 
-import fcntl
-import os
-import signal
-import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 
 from msgspec import structs
@@ -26,12 +22,12 @@ from formation.apps.deploy.plan_files import plan_files
 from formation.apps.deploy.proposal import AppPlan
 from formation.apps.deploy.removal import prepare_removal, remove
 from formation.apps.engine.deployer import SupersededError
-from formation.apps.engine.progress import AppProgress, OnProgress, Reporter
+from formation.apps.engine.progress import OnProgress, Reporter
 from formation.apps.engine.session import AppSession
 from formation.apps.from_docker.containers import Containers
+from formation.apps.from_docker.guards import despite_errors, locked_project, uninterrupted
 from formation.apps.from_docker.objects import Container, Inventory
 from formation.apps.from_docker.survey import VolumeCopy, separations
-from formation.client.connections import CURRENT_TRACKER
 from formation.client.images.session import ImageSession
 from formation.client.trees.archive import Archive
 from formation.client.volumes.api import VolumesWithFiles
@@ -123,15 +119,7 @@ class Move:
     def _exclusive(self) -> Iterator[None]:
         """A second command would take the work of the first for the remains of a killed one."""
         rival = ConflictError(f"another command is moving {self.session.name}", hint=f"wait for its end, and {_AGAIN}")
-        with ExitStack() as stack:
-            # Some network file systems cannot lock a directory.
-            with suppress(OSError):
-                fd = os.open(self.containers.app.directory or ".", os.O_RDONLY)
-                stack.callback(os.close, fd)
-                try:
-                    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                except BlockingIOError:
-                    raise rival from None
+        with locked_project(self.containers.app.directory, rival):
             if read_move(self.session) != self.record:
                 raise rival
             yield
@@ -203,19 +191,13 @@ class Move:
 
     @contextmanager
     def _undone_on_failure(self, on_progress: OnProgress | None, *, new_volumes: Sequence[str]) -> Iterator[None]:
-        def despite_errors(progress: AppProgress) -> None:
-            # The terminal may be gone, or the callback may be what has failed.
-            with suppress(Exception):
-                if on_progress is not None:
-                    on_progress(progress)
-
         try:
             yield
         except SupersededError as exc:
             raise SupersededError(f"{exc.message}\nIt stays stopped in Docker.", hint=exc.hint) from exc
         except BaseException as exc:
-            with _uninterrupted():
-                outcome = self._undo(despite_errors, new_volumes)
+            with uninterrupted():
+                outcome = self._undo(despite_errors(on_progress), new_volumes)
             if isinstance(exc, KeyboardInterrupt):
                 raise InterruptedByUserError(f"the move was interrupted\n{outcome}", hint=_AGAIN) from None
             if isinstance(exc, FormationError):
@@ -271,14 +253,3 @@ class Move:
     def _write(self, record: MoveRecord) -> None:
         write_move(self.session, record)
         self.record = record
-
-
-@contextmanager
-def _uninterrupted() -> Iterator[None]:
-    """Ignore a further Ctrl-C, a closed terminal and a cancel scope, which would leave the app stopped on both sides."""
-    with ExitStack() as stack:
-        stack.callback(CURRENT_TRACKER.reset, CURRENT_TRACKER.set(None))
-        if threading.current_thread() is threading.main_thread():
-            for number in (signal.SIGINT, signal.SIGHUP):
-                stack.callback(signal.signal, number, signal.signal(number, signal.SIG_IGN))
-        yield

@@ -32,6 +32,8 @@ class _State(_Object, frozen=True):
     running: bool
     started_at: str
     health: _Health | None = None
+    restarting: bool = False
+    exit_code: int = 0
 
 
 class _Config(_Object, frozen=True):
@@ -97,6 +99,16 @@ class Container(_Object, frozen=True):
         return self.state.health.status if self.state.running and self.state.health else ""
 
     @property
+    def has_started(self) -> bool:
+        """Whether it has ever run. Otherwise it has Go's zero time."""
+        return not self.state.started_at.startswith("0001-")
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether it is unhealthy, keeps ending, or has ended with an error."""
+        return self.health == "unhealthy" or self.state.restarting or (not self.state.running and self.state.exit_code != 0)
+
+    @property
     def restart(self) -> str:
         """As `--restart` takes it."""
         policy = self.host_config.restart_policy
@@ -129,6 +141,10 @@ class Image(_Object, frozen=True):
     id: str
     config: _Config | None = None
     repo_digests: list[str] | None = None
+
+    def label(self, name: str) -> str:
+        """Return one of its labels."""
+        return ((self.config and self.config.labels) or {}).get(name, "")
 
 
 class Volume(_Object, frozen=True):

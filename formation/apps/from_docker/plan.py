@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from formation.apps.deploy.data.move_record import MoveRecord, has_started, read_move
+from formation.apps.deploy.data.move_record import MoveRecord, has_started, read_handover, read_move
 from formation.apps.deploy.data.request import Request
 from formation.apps.deploy.plan_files import plan_files
 from formation.apps.deploy.proposal import AppPlan
@@ -45,7 +45,10 @@ def plan_move(session: AppSession, images: ImageSession, app: AppDefinition, req
         raise UsageError(message, hint="omit the services, --build, --pull and --force-recreate; update the app afterwards")
     docker = Docker()
     observed = session.observe(app)
-    record = read_move(session)
+    record, handover = read_move(session), read_handover(session)
+    if handover is not None and (handover.phase, handover.release) == ("copying", observed.number):
+        message = f"cannot move {app.name} from Docker: its move to Docker was not finished, so its newest data is here"
+        raise ConflictError(message, hint="omit --from-docker, or finish that move: formation down --to-docker")
     inventory = docker.inventory(app.project_names.project if app.project_names else app.name)
     request = replace(request, pull=request.pull or "missing")
     move = Move(session, images, Containers(docker, inventory.project, app), inventory, record)
@@ -113,7 +116,8 @@ def _with_move(move: Move, plan: AppPlan) -> AppPlan:
     findings = survey(app, inventory, copies)
     with_data = {name for name, volume in observed.volumes.items() if volume.node_id or volume.written_ms}
     moved_before = move.record.volumes if move.record else ()
-    foreign = with_data - {*observed.own_volumes, *moved_before}
+    handover = read_handover(move.session)
+    foreign = with_data - {*observed.own_volumes, *moved_before, *(handover.volumes if handover else ())}
     skipped = [each for each in copies if each.destination in foreign]
     for copy in skipped:
         findings.questions.append(

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
         "formation down                      the app of this directory; its data stays",
         "formation down -p shop              needs no file",
         "formation down --volumes            also deletes its named volumes; asks first",
+        "formation down --to-docker          move the project to Docker with its data",
     ),
     unsupported={"--rmi": "remove unused images with formation image prune"},
 )
@@ -42,6 +43,9 @@ def remove_app(
         bool, typer.Option("--volumes", "-v", help="Also delete its volumes, except external ones and bind mounts.")
     ] = False,
     remove_orphans: Annotated[bool, typer.Option("--remove-orphans", help="No effect: all services are removed.")] = False,
+    to_docker: Annotated[
+        bool, typer.Option("--to-docker", help="Copy its images and data to Docker, and start the project there.")
+    ] = False,
     yes: Yes = False,
     timeout: Annotated[
         str | None, typer.Option("--timeout", "-t", metavar="DURATION", help="How long to wait for each VM to stop.")
@@ -56,7 +60,14 @@ def remove_app(
     from formation.cli.apps.project import find_project, named_volumes
 
     timeout_s = parse_timeout_s(timeout)
-    options = ProjectOptions(name=name, files=files, env_files=env_files, directory=project_directory)
+    options = ProjectOptions(name=name, profiles=profiles, files=files, env_files=env_files, directory=project_directory)
+    if to_docker:
+        from formation.cli.apps.to_docker import move_to_docker
+
+        if volumes:
+            hint = "check the app in Docker first, and then run: formation down --volumes"
+            raise UsageError("--to-docker keeps the app's volumes, so it does not take --volumes", hint=hint)
+        return move_to_docker(cli, options, yes=yes, timeout_s=timeout_s)
     app, directory = find_project(options)
     session = AppSession(cli.client, cli.signer, app)
     removal = prepare_removal(session, volumes=volumes, named=named_volumes(app, options) if volumes else ())

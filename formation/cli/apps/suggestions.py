@@ -44,12 +44,12 @@ class ProjectOptions:
 
     def up(self, *arguments: str) -> str:
         """Return the command that deploys the project."""
-        words = ("compose", *self._words(), "up", "-d") if self.is_compose else ("up", *self._words())
+        words = ("compose", *self.words(), "up", "-d") if self.is_compose else ("up", *self.words())
         return _joined("formation", *words, *arguments)
 
     def completed(self, hint: str) -> str:
         """Return a hint with these options in each of its commands."""
-        compose = _joined("formation", "compose", *self._words())
+        compose = _joined("formation", "compose", *self.words())
         return _SUGGESTED.sub(lambda found: self.up() if found[0] == "formation up" else f"{compose} ", hint)
 
     @contextmanager
@@ -61,7 +61,8 @@ class ProjectOptions:
             error.hint = self.completed(error.hint)
             raise
 
-    def _words(self) -> Iterator[str]:
+    def words(self) -> Iterator[str]:
+        """Yield the options as arguments, which `docker compose` takes too."""
         yield from ("-p", self.name) if self.name else ()
         yield from (f"--profile={each}" for each in self.profiles or ())
         paths = {"-f": self.files, "--env-file": self.env_files, "--project-directory": self.directory and [self.directory]}

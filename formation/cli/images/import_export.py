@@ -53,12 +53,13 @@ def export_image(
     part = target.with_name(f"{target.name}.tar.part") if is_directory else target
     size_bytes = download(cli, f"/v1/exports/{segment(digest)}", part)
     if is_directory:
-        _unpack(part, target)
+        unpack_export(part, target)
     shown = {"path": str(target), "digest": digest, "size_bytes": size_bytes, "builders": found.get("builders", [])}
     cli.out.result(f"Exported {found['name']} to {target}: {format_size(size_bytes)}", shown, name="path")
 
 
-def _unpack(part: Path, folder: Path) -> None:
+def unpack_export(part: Path, folder: Path) -> None:
+    """Unpack an exported image into a new directory, and delete the archive."""
     import tarfile
 
     from formation.core.files.safe_tar import Unpacker

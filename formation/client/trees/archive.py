@@ -7,11 +7,12 @@ import io
 import stat
 import tarfile
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from decimal import Decimal
 from functools import partial
 from itertools import chain
+from types import MappingProxyType
 from typing import IO, Any
 
 from formation.client.trees.channel import Channel
@@ -45,6 +46,10 @@ _TYPES = {
 _KINDS = {member_type: kind for kind, member_type in _TYPES.items()}
 _HEADER_TYPES = (tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_LONGLINK, tarfile.XHDTYPE, tarfile.XGLTYPE, tarfile.SOLARIS_XHDTYPE)
 _ENCODING = {"encoding": "utf-8", "errors": "surrogateescape"}
+_DEFAULT_ACL = b"system.posix_acl_default"
+_NOTHING: Mapping[bytes, Any] = MappingProxyType({})
+
+_Attributes = Mapping[bytes, bytes]
 
 
 class _StrictMember(tarfile.TarInfo):
@@ -156,39 +161,66 @@ class Archive:
             raise self._refusal(f"it is not a complete tar archive ({str(exc)[:100]})") from exc
 
 
-def write_archive(channel: Channel, subpath: bytes, tree: Tree, write: Callable[[bytes], object]) -> None:
-    """Write a guest's tree as a PAX archive. A file that disappears meanwhile is left out."""
+def write_archive(
+    channel: Channel,
+    subpath: bytes,
+    tree: Tree,
+    write: Callable[[bytes], object],
+    *,
+    root: bytes = ROOT,
+    attributes: Mapping[bytes, _Attributes] = _NOTHING,
+) -> None:
+    """Write a guest's tree as a PAX archive. A file that disappears meanwhile is left out.
+
+    Args:
+      root: the tree's name in the archive.
+      attributes: the extended attributes, by path.
+    """
     # Each directory is followed by all of its content, or tar would not restore its time.
     paths, first_names = sorted(tree, key=lambda path: path.split(b"/")), dict[int | bytes, bytes]()
     for path in paths:
         if tree[path].is_file:
             first_names.setdefault(tree[path].inode or path, path)
     files, missing = read_files(channel, subpath, first_names.values()), set()
+
+    def header(path: bytes, entry: Entry, member_type: bytes, target: bytes, *, has_default_acl: bool = False) -> bytes:
+        name = join(root, path) or (b"." if entry.is_directory else subpath)
+        own = {key: value for key, value in attributes.get(path, _NOTHING).items() if has_default_acl or key != _DEFAULT_ACL}
+        return _header(name, entry, member_type, target, own)
+
     for path in paths:
         channel.meter.tick()
-        entry, name = tree[path], path or (b"." if tree[path].is_directory else subpath)
+        entry = tree[path]
         if not entry.is_file:
-            write(_header(name, entry, _TYPES[entry.kind], entry.target))
+            write(header(path, entry, _TYPES[entry.kind], entry.target))
         elif (first := first_names[entry.inode or path]) != path:
-            write(b"" if first in missing else _header(name, entry, tarfile.LNKTYPE, first))
+            write(b"" if first in missing else header(path, entry, tarfile.LNKTYPE, join(root, first)))
         else:
             _, now, blocks = next(files)
             if now is None:
                 missing.add(path)
                 continue
-            write(_header(name, now, tarfile.REGTYPE, b""))
+            write(header(path, now, tarfile.REGTYPE, b""))
             _write_content(blocks, now.size_bytes + -now.size_bytes % tarfile.BLOCKSIZE, write, channel.meter)
     next(files, None)
+    # These come last, or a directory's content would inherit them.
+    for path, own in attributes.items():
+        if _DEFAULT_ACL in own and tree[path].is_directory:
+            write(header(path, tree[path], tarfile.DIRTYPE, b"", has_default_acl=True))
     write(bytes(2 * tarfile.BLOCKSIZE))
 
 
-def _header(name: bytes, entry: Entry, member_type: bytes, target: bytes) -> bytes:
+def _header(name: bytes, entry: Entry, member_type: bytes, target: bytes, attributes: _Attributes) -> bytes:
     member = tarfile.TarInfo(name.decode(**_ENCODING))
     member.type, member.linkname, member.mode = member_type, target.decode(**_ENCODING), entry.mode & 0o7777
     member.uid, member.gid, member.mtime = entry.uid, entry.gid, entry.modified_ns // 10**9
     member.size = entry.size_bytes if member_type == tarfile.REGTYPE else 0
+    # A `=` would end the key, and PAX has no way to escape it.
+    named = ((b"SCHILY.xattr." + key, value) for key, value in attributes.items() if b"=" not in key)
+    headers = {key.decode(**_ENCODING): value.decode(**_ENCODING) for key, value in named}
     if entry.modified_ns % 10**9:
-        member.pax_headers = {"mtime": f"{Decimal(entry.modified_ns).scaleb(-9):f}"}
+        headers["mtime"] = f"{Decimal(entry.modified_ns).scaleb(-9):f}"
+    member.pax_headers = headers
     return member.tobuf(tarfile.PAX_FORMAT, **_ENCODING)
 
 

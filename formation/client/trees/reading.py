@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from formation.client.trees.channel import Channel
 from formation.core.errors import DecodeError, UsageError
-from formation.core.trees.entries import ENTRY_COUNT_MAX, ROOT, Entry, join, shown
-from formation.core.trees.wire import NAME_SIZE_MAX_BYTES, Message, Op, encode
+from formation.core.trees.entries import ENTRY_COUNT_MAX, ROOT, Entry, Tree, join, shown
+from formation.core.trees.wire import NAME_SIZE_MAX_BYTES, NO_ENTRY, WITH_ATTRIBUTES, Message, Op, decode_attributes, encode
 
 STATE_DIRECTORY = b".formation-sent"
 _NOT_CONTENT = (STATE_DIRECTORY, b"lost+found")
@@ -20,6 +20,7 @@ BATCH_SIZE_MAX_BYTES = 64 * 1024
 # The names of one listing, as a guest could otherwise fill the memory with long ones.
 NAMES_SIZE_MAX_BYTES = 2**30
 _DIGEST_SIZE_BYTES = 32
+_DATA_ATTRIBUTES = (b"user.", b"system.posix_acl_", b"security.capability")
 _T = TypeVar("_T")
 
 Blocks = Iterable[tuple[int, bytes]]
@@ -71,6 +72,20 @@ def hash_files(channel: Channel, root: bytes, paths: Iterable[bytes]) -> Iterato
         yield path, _only(response, lambda message: message.data[:_DIGEST_SIZE_BYTES]) or b""
 
 
+def read_attributes(channel: Channel, root: bytes, tree: Tree) -> dict[bytes, dict[bytes, bytes]]:
+    """Return the extended attributes that are data, by path. Those of the guest's own security and overlays are left out."""
+    found, size_bytes = {}, 0
+    paths = (path for path, entry in tree.items() if entry.is_file or entry.is_directory)
+    for path, response in _pipeline(channel, Op.STAT, root, paths, entry=WITH_ATTRIBUTES):
+        data = _only(response, lambda message: message.data) or b""
+        if (size_bytes := size_bytes + len(data)) > NAMES_SIZE_MAX_BYTES:
+            raise UsageError("the volume's extended attributes are too large", hint="formation disk export saves it whole")
+        attributes = decode_attributes(data) or {}
+        if kept := {name: value for name, value in attributes.items() if name.startswith(_DATA_ATTRIBUTES)}:
+            found[path] = kept
+    return found
+
+
 def read_files(channel: Channel, root: bytes, paths: Iterable[bytes]) -> Iterator[tuple[bytes, Entry | None, Blocks]]:
     """Yield each path with its present entry and content. The entry is None if it is no longer a regular file."""
     for path, response in _pipeline(channel, Op.READ, root, paths):
@@ -98,12 +113,12 @@ def read_bytes(channel: Channel, name: bytes, size_max_bytes: int) -> bytes:
 
 
 def _pipeline(
-    channel: Channel, op: Op, root: bytes, paths: Iterable[bytes], *, size: Callable[[], int] = int
+    channel: Channel, op: Op, root: bytes, paths: Iterable[bytes], *, size: Callable[[], int] = int, entry: Entry = NO_ENTRY
 ) -> Iterator[tuple[bytes, Iterator[Message]]]:
     """Yield each path with the response for it, which the caller must exhaust."""
     batch, batch_size_bytes = [], 0
     for path in paths:
-        request = encode(op, join(root, path) or b".", size=size())
+        request = encode(op, join(root, path) or b".", entry=entry, size=size())
         channel.send(request)
         batch.append(path)
         if (batch_size_bytes := batch_size_bytes + len(request)) >= BATCH_SIZE_MAX_BYTES:

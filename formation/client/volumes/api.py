@@ -20,6 +20,7 @@ from formation.core.own_names import own_name
 
 if TYPE_CHECKING:
     from formation.client.trees.archive import Archive
+    from formation.client.trees.channel import Channel
     from formation.client.trees.local import LocalTree
     from formation.client.trees.transfer import Transferred
     from formation.client.volumes.access import Access
@@ -139,22 +140,29 @@ class VolumesWithFiles(Volumes):
         Raises:
           ConflictError: the destination exists, or an import into the volume is incomplete.
         """
-        from formation.client.trees.channel import open_channel
         from formation.client.trees.transfer import export_tree
+
+        content = self._content_of(name)
+        with _opened_destination(destination) as target, self.reading(content, on_progress) as (channel, is_live):
+            return replace(export_tree(channel, os.fsencode(content.subpath), target), is_live=is_live)
+
+    @contextmanager
+    def reading(self, content: Content, on_progress: OnProgress | None) -> Iterator[tuple[Channel, bool]]:
+        """Yield a channel to a guest that has the volume, and whether a service can write to it meanwhile."""
+        from formation.client.trees.channel import open_channel
         from formation.client.volumes.access import is_active
 
-        content, meter = self._content_of(name), Meter(on_progress, "starting")
+        meter = Meter(on_progress, "starting")
         if content.volume.state == "new":
             raise NotFoundError(f"volume {content.label} is empty: no VM has used it", hint="formation volume list")
         access = self._access(content, meter, lambda _: None)
         is_live = any(map(is_active, access.users()))
         with (
-            _opened_destination(destination) as target,
             access.opened(may_write=False) as connect,
             # The lock tells other commands that a temporary VM is in use.
             open_channel(connect, meter, may_write=access.is_temporary) as channel,
         ):
-            return replace(export_tree(channel, os.fsencode(content.subpath), target), is_live=is_live)
+            yield channel, is_live
 
     def _content_of(self, name: str | Content) -> Content:
         return self.content(name) if isinstance(name, str) else replace(name, volume=self.get(name.volume.id))

@@ -41,6 +41,9 @@ BLOCK_SIZE_BYTES = 64 * 1024
 NAME_SIZE_MAX_BYTES = 4095
 _HEAD = struct.Struct("<HHIIII4xQqQ")
 NO_ENTRY = Entry(0)
+WITH_ATTRIBUTES = Entry(1)
+"""Makes a STAT or LIST return extended attributes."""
+_VALUE_SIZE_BYTES = 4
 
 
 class Op(IntEnum):
@@ -88,6 +91,20 @@ def encode(op: Op, name: bytes = b"", data: bytes = b"", *, entry: Entry = NO_EN
     size = entry.size_bytes if size is None else size
     head = _HEAD.pack(op, len(name), len(data), entry.mode, entry.uid, entry.gid, size, entry.modified_ns, entry.inode)
     return head + name + data
+
+
+def decode_attributes(data: bytes) -> dict[bytes, bytes] | None:
+    """Decode the extended attributes of an ENTRY; None if the guest has sent none. Raises `DecodeError`."""
+    if not data:
+        return None
+    attributes, rest = {}, data[1:]
+    while rest:
+        name, _, rest = rest.partition(b"\0")
+        end = _VALUE_SIZE_BYTES + int.from_bytes(rest[:_VALUE_SIZE_BYTES], "little")
+        if end > len(rest):
+            raise DecodeError("the guest has sent invalid extended attributes")
+        attributes[name], rest = rest[_VALUE_SIZE_BYTES:end], rest[end:]
+    return attributes
 
 
 class Decoder:

@@ -116,12 +116,8 @@ def extract_erofs(image: Path, tree: Path) -> None:
       DecodeError: the layer is invalid or unsafe.
       HostError: erofs-utils is missing or the write failed. The directory is removed.
     """
-    with host_errors(f"cannot unpack {image.name} to {tree}", hint="check that the disk is not full"):
-        entries = read_erofs(image)
-        _check_size(entries, tree.parent)
-        tree.mkdir()
+    entries = extract_content(image, tree)
     try:
-        run_tool(["fsck.erofs", f"--extract={tree}", str(image)], timeout_s=MAKE_TIMEOUT_S, hint=_hint())
         _complete(tree, entries)
         # A build step must see the same times whether its lower layers were just made or are unpacked again.
         for entry in entries if _is_dated(image) else ():
@@ -129,9 +125,20 @@ def extract_erofs(image: Path, tree: Path) -> None:
     except OSError as exc:
         shutil.rmtree(tree, ignore_errors=True)
         raise HostError(f"cannot unpack {image.name}: {exc.strerror}", hint="check that the disk is not full") from exc
+
+
+def extract_content(image: Path, tree: Path) -> tuple[ErofsEntry, ...]:
+    """Like `extract_erofs`, but only the returned entries have the hard links, attributes and exact modes."""
+    with host_errors(f"cannot unpack {image.name} to {tree}", hint="check that the disk is not full"):
+        entries = read_erofs(image)
+        _check_size(entries, tree.parent)
+        tree.mkdir()
+    try:
+        run_tool(["fsck.erofs", f"--extract={tree}", str(image)], timeout_s=MAKE_TIMEOUT_S, hint=_hint())
     except HostError:
         shutil.rmtree(tree, ignore_errors=True)
         raise
+    return entries
 
 
 def _is_dated(layer: Path) -> bool:

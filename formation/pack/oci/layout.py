@@ -175,8 +175,8 @@ def check_statement(data: bytes, *, digest: Digest, config: ImageConfig) -> Prov
     return provenance
 
 
-def _container_config(manifest: ImageManifest, layers: Sequence[BlobRef]) -> dict[str, Any]:
-    """Return the container config that other tools display for the image."""
+def container_run_config(manifest: ImageManifest) -> dict[str, Any]:
+    """Return an image's command, variables and other defaults, as a container config has them."""
     config = manifest.config
     options = options_of(config)
     entrypoint, cmd = split_command(config.entrypoint, options.cmd_count)
@@ -193,7 +193,12 @@ def _container_config(manifest: ImageManifest, layers: Sequence[BlobRef]) -> dic
         "User": config.user,
         "Volumes": {path: {} for path in options.volumes},
     }
-    run |= {key: value for key, value in optional.items() if value}
+    return run | {key: value for key, value in optional.items() if value}
+
+
+def _container_config(manifest: ImageManifest, layers: Sequence[BlobRef]) -> dict[str, Any]:
+    """Return the container config that other tools display for the image."""
+    config = manifest.config
     first = len(layers) - len(manifest.layers)
     made_by = [[step.text for step in config.history if step.layer == index - first] for index in range(len(layers))]
     # umoci rejects the history, or crashes, unless every layer has an entry with a time.
@@ -206,7 +211,7 @@ def _container_config(manifest: ImageManifest, layers: Sequence[BlobRef]) -> dic
     return {
         "architecture": manifest.architecture.name,
         "os": "linux",
-        "config": run,
+        "config": container_run_config(manifest),
         "rootfs": {"type": "layers", "diff_ids": diff_ids},
         "history": history,
     }

@@ -1,4 +1,4 @@
-"""How far an app's move from Docker has got. It is one value of the account, so it outlasts the command."""
+"""How far an app's move from or to Docker has got. Each is one value of the account, so it outlasts the command."""
 
 from __future__ import annotations
 
@@ -37,6 +37,39 @@ class MoveRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The account's volumes that get Docker's data."""
 
 
+class HandoverRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """A move to Docker. It is written before each phase begins."""
+
+    phase: Literal["copying", "starting", "done"]
+    """From `starting` on, the app is down here, and Docker has all its data."""
+    release: int
+    """The app's newest release. A later one means that the app has been deployed here again."""
+    running: tuple[str, ...]
+    """The services that ran when the first attempt began."""
+    volumes: tuple[str, ...]
+    """The account's volumes whose data Docker gets."""
+    incomplete: tuple[str, ...] = ()
+    """The volumes of Docker that are being filled, and that no container has had."""
+
+
+def read_handover(session: AppSession) -> HandoverRecord | None:
+    """Return the record of the app's last move to Docker, if there is one."""
+    with suppress(msgspec.DecodeError, UnicodeDecodeError):
+        value = read_value(ImageSession(session.api, lambda: session.signer), _handover_key(session))
+        return msgspec.json.decode(value, type=HandoverRecord)
+    return None
+
+
+def write_handover(session: AppSession, record: HandoverRecord | None) -> None:
+    """Store the record, or remove it."""
+    session.put(_handover_key(session), None if record is None else msgspec.json.encode(record))
+
+
+def is_handed_over(record: HandoverRecord | None, observed: Observed) -> bool:
+    """Whether Docker has got all of an app's data, and the app has not been deployed here since."""
+    return record is not None and record.phase != "copying" and record.release == observed.number and not observed.members()
+
+
 def read_move(session: AppSession) -> MoveRecord | None:
     """Return the record of the app's last move, if there is one."""
     with suppress(msgspec.DecodeError, UnicodeDecodeError):
@@ -55,6 +88,18 @@ def forget_move(session: AppSession) -> None:
     if (record := read_move(session)) is not None:
         volumes = tuple(row["name"] for row in session.volumes() if row["name"] in record.volumes)
         write_move(session, MoveRecord(phase="undone", release=0, containers={}, volumes=volumes) if volumes else None)
+    if (handover := read_handover(session)) is not None:
+        volumes = tuple(row["name"] for row in session.volumes() if row["name"] in handover.volumes)
+        write_handover(session, HandoverRecord(phase="done", release=-1, running=(), volumes=volumes) if volumes else None)
+
+
+def handover_questions(session: AppSession, observed: Observed) -> Iterator[str]:
+    """Ask before an ordinary deployment starts services on the data that a move to Docker has left."""
+    if observed.releases and not observed.members() and is_handed_over(read_handover(session), observed):
+        yield (
+            f"{session.name} was moved to Docker, so it may still run there, and its data here is outdated "
+            "(to move it back, run: formation up --from-docker)"
+        )
 
 
 def unfinished_move_questions(session: AppSession, observed: Observed) -> Iterator[str]:
@@ -79,3 +124,7 @@ def has_started(observed: Observed) -> bool:
 
 def _key(session: AppSession) -> str:
     return f"app-move/{session.name}"
+
+
+def _handover_key(session: AppSession) -> str:
+    return f"app-handover/{session.name}"

@@ -13,7 +13,16 @@ import msgspec
 
 from formation.core.errors import DecodeError, HostError
 from formation.core.trees.entries import Entry, join, shown
-from formation.core.trees.wire import BLOCK_SIZE_BYTES, NAME_SIZE_MAX_BYTES, NO_ENTRY, Decoder, Message, Op, encode
+from formation.core.trees.wire import (
+    BLOCK_SIZE_BYTES,
+    NAME_SIZE_MAX_BYTES,
+    NO_ENTRY,
+    Decoder,
+    Message,
+    Op,
+    decode_attributes,
+    encode,
+)
 from formation.core.units import MIB
 from formation.vmm.disks.mirrors.messages import Status, status_path
 
@@ -171,20 +180,6 @@ def encode_attributes(attributes: Attributes) -> bytes:
     if len(data) > BLOCK_SIZE_BYTES:
         raise HostError("the extended attributes of one of its files are too large", hint="remove some of them")
     return data
-
-
-def decode_attributes(data: bytes) -> Attributes | None:
-    """Undo `encode_attributes`, or raise `DecodeError`."""
-    if not data:
-        return None
-    attributes, rest = {}, data[1:]
-    while rest:
-        name, _, rest = rest.partition(b"\0")
-        end = _VALUE_SIZE.size + int.from_bytes(rest[: _VALUE_SIZE.size], "little")
-        if end > len(rest):
-            raise DecodeError("the guest has sent invalid extended attributes")
-        attributes[name], rest = rest[_VALUE_SIZE.size : end], rest[end:]
-    return attributes
 
 
 def _saved(message: Message) -> Saved:

@@ -13,11 +13,11 @@ from contextlib import closing, suppress
 import pytest
 
 from formation.core.errors import DecodeError
-from formation.core.trees.wire import Entry, Op, encode
+from formation.core.trees.wire import Entry, Op, decode_attributes, encode
 from formation.vmm.devices.folders.hidden import REPLACED
 from formation.vmm.disks.mirrors import updating
 from formation.vmm.disks.mirrors.messages import WHOLE, Kind
-from formation.vmm.disks.mirrors.remote import Remote, decode_attributes, encode_attributes
+from formation.vmm.disks.mirrors.remote import Remote, encode_attributes
 from tests.runner.tiers import sweep
 from tests.unit.vmm.disks.mirrors.mirrored import SHARE, Mirrored, describe, write
 

@@ -1,0 +1,1 @@
+"""Moves an app to Docker, with its images and its current data."""
