@@ -96,9 +96,8 @@ class Draft:
 
 def new_attempt(inputs: Inputs, request: Request, earlier: Sources | None = None) -> Attempt:
     """Map the files as a request says."""
-    app = as_deployed(
-        inputs.loaded, inputs.observed, unoffered=request.unoffered, common=request.common, obstacles=request.obstacles
-    )
+    common = request.common | request.in_place
+    app = as_deployed(inputs.loaded, inputs.observed, unoffered=request.unoffered, common=common, obstacles=request.obstacles)
     return Attempt(request=request, app=app, earlier=earlier)
 
 

@@ -52,6 +52,14 @@ class DockerMove(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class InPlaceOffer:
+    """An alternative to a plan, in which data directories become host folders."""
+
+    reason: str
+    plan: Callable[[], AppPlan]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class AppPlan:
     """What `Apps.apply` would do. `as_dict` gives the details."""
 
@@ -74,6 +82,8 @@ class AppPlan:
     file_planner: FilePlanner | None = field(default=None, repr=False, compare=False)
     regroup_planner: RegroupPlanner | None = field(default=None, repr=False, compare=False)
     docker_move: DockerMove | None = field(default=None, repr=False, compare=False)
+    in_place: InPlaceOffer | None = field(default=None, repr=False, compare=False)
+    """The CLI offers it only on a terminal, and `yes` does not choose it."""
     is_rehearsed: bool = field(default=False, repr=False, compare=False)
     """It has passed a rehearsal, so it deploys exactly these images and is not revised."""
 

@@ -14,8 +14,8 @@ from formation.api.dns import GET_INGRESS
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.key_warnings import print_key_warning
-from formation.cli.framework.terminal_text import without_sequences
-from formation.core.errors import InterruptedByUserError, UsageError
+from formation.cli.framework.terminal_text import printable_lines, without_sequences
+from formation.core.errors import ConflictError, InterruptedByUserError, UsageError
 from formation.core.model.ingress import proof_name
 from formation.core.own_names import own_name
 from formation.core.units import parse_duration_s
@@ -94,6 +94,8 @@ def apply_plan(
 ) -> int:
     """Show a plan, ask if it would lose something, apply it, and print the app's URLs."""
     can_confirm = yes or cli.is_interactive()
+    if cli.is_interactive() and not yes:
+        plan = _offer_in_place(cli, plan)
     if rehearse:
         plan = plan.for_rehearsal()
     if not can_confirm:
@@ -143,6 +145,22 @@ def apply_plan(
         if any(service.spec.volumes for service in apps_of(cli).history(done.name)[-1].services):
             print_key_warning(cli)
     return 0
+
+
+def _offer_in_place(cli: Cli, plan: AppPlan) -> AppPlan:
+    """Ask whether data directories stay on their own file system, unless they cannot be host folders."""
+    if plan.in_place is None:
+        return plan
+    try:
+        other = plan.in_place.plan()
+        other.check(can_confirm=True)
+    except (ConflictError, UsageError) as exc:
+        cli.out.remark(f"{plan.in_place.reason}, but cannot be used in place ({exc.message.splitlines()[0]}).")
+        return plan
+    question = f"{plan.in_place.reason}. Use the files in place, on this machine only? Otherwise they go into a volume."
+    if other.folders and other.folders.pending and typer.confirm(printable_lines(question), err=True):
+        return replace(other, command=plan.command)
+    return plan
 
 
 def _choose_images(plan: AppPlan) -> AppPlan:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -149,6 +149,7 @@ class Apps:
           from_docker: take the project's images and volumes from this machine's Docker, and stop it there.
           options: the other arguments of `load`.
         """
+        from formation.apps.deploy.data.other_disks import with_in_place_offer
         from formation.apps.deploy.data.request import Request
         from formation.apps.deploy.plan_files import plan_files
         from formation.compose.definition import AppDefinition
@@ -168,11 +169,16 @@ class Apps:
             files_only=None if files_only is None else frozenset(files_only),
             prefer=prefer,
         )
-        if from_docker:
-            from formation.apps.from_docker.plan import plan_move
+        session = self._session(definition.name)
 
-            return plan_move(self._session(definition.name), self._images, definition, request)
-        return plan_files(self._session(definition.name), self._images, definition, request)
+        def plan_with(in_place: frozenset[Path]) -> AppPlan:
+            if from_docker:
+                from formation.apps.from_docker.plan import plan_move
+
+                return plan_move(session, self._images, definition, replace(request, in_place=in_place))
+            return plan_files(session, self._images, definition, replace(request, in_place=in_place))
+
+        return with_in_place_offer(session, plan_with(frozenset()), plan_with)
 
     def plan_rollback(self, name: str, *, to: int | None = None) -> AppPlan:
         """Plan the return to a release: by default the newest that was applied and differs from the current one."""

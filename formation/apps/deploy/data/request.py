@@ -42,6 +42,8 @@ class Request:
     """The mounts of other projects; None: they have not been read yet."""
     common: frozenset[Path] = frozenset()
     """The paths that become host folders, because those projects mount them too."""
+    in_place: frozenset[Path] = frozenset()
+    """The paths that become host folders, because the user has chosen that."""
     declines_access: bool = False
     """Nobody has confirmed the optional permissions, so the app goes without them."""
     declines_mirror: bool = False

@@ -4,6 +4,7 @@ tests/e2e/homelab/test_to_docker.py has real guests, and the images.
 """
 
 # ruff: noqa: F811
+import json
 import os
 import shutil
 import struct
@@ -102,11 +103,8 @@ def in_volume(name):
 
 
 def mounted(path):
-    return Path(
-        sh(
-            f"""docker inspect -f '{{{{range .Mounts}}}}{{{{if eq .Destination "{path}"}}}}{{{{.Source}}}}{{{{end}}}}{{{{end}}}}' shop-db-1"""
-        )
-    )
+    (container,) = json.loads(sh("docker inspect shop-db-1"))
+    return next(Path(each["Source"]) for each in container["Mounts"] if each["Destination"] == path)
 
 
 def runs_here(me):
