@@ -27,7 +27,7 @@ class History:
     unoffered: frozenset[Path] = frozenset()
     """The directories that no node will offer. One that is empty and has no kind yet becomes data."""
     common: frozenset[Path] = frozenset()
-    """The paths that other projects mount too, or that the user wants in place. One that has no kind yet becomes a host folder."""
+    """The paths that other projects mount too, or that stay in place. One that has no kind yet becomes a host folder."""
     containers: frozenset[str] = frozenset()
     """The services that run in the app VM."""
     own_vms: frozenset[str] = frozenset()

@@ -20,6 +20,7 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.registry_login import RegistryLogin
 from formation.core.errors import ConflictError, HostError, NotFoundError, UsageError
 from formation.core.files.containment import stays_inside
+from formation.core.files.os_errors import host_errors
 from formation.core.ids import Digest, NodeId, check_digest, check_label
 from formation.core.linux.architecture import ARCHITECTURES, NATIVE, Architecture
 from formation.core.model.workload.container import CONTAINERS_VARIABLE
@@ -47,6 +48,8 @@ from formation.pack.builder.requirements import check_can_run
 from formation.pack.builder.warnings import build_warnings
 from formation.pack.formfile.model import Copy
 from formation.pack.formfile.parser import FORMFILE_SIZE_MAX_BYTES, decode_formfile, parse_formfile
+from formation.pack.fs.cpio import read_cpio
+from formation.pack.kernel.files import SSH_PATH
 from formation.pack.manifest import (
     MEDIA_INITRAMFS,
     BlobRef,
@@ -477,6 +480,13 @@ class PackService:
           HostError: a blob is corrupt.
         """
         return await self._exchange.export(Digest(digest), self.manifest(digest), key=key, built_by=built_by)
+
+    async def ssh_server(self, architecture: Architecture) -> bytes:
+        """Return the guests' SSH and SFTP servers with their libraries, as a gzipped tar archive. Raises HostError."""
+        base = await self._prepare_base(architecture, lambda _: None)
+        with host_errors(f"cannot read {base.ssh_path}", hint="clear the cache directory, then try again"):
+            entries = read_cpio(await trio.Path(base.ssh_path).read_bytes())
+        return next(entry.data for entry in entries if entry.name == SSH_PATH)
 
     async def import_image(
         self,

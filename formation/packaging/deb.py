@@ -45,6 +45,7 @@ RECOMMENDS = (
     "rclone",
     "restic",
     "slirp4netns",
+    "sshfs",
     "uidmap",
     "wireguard-go",
 )

@@ -1,4 +1,4 @@
-"""`formation volume import|export`: a volume's files, from and to this machine."""
+"""`formation volume import|export|mount`: a volume's files, from and to this machine."""
 
 from __future__ import annotations
 
@@ -138,6 +138,40 @@ def export_files(
         cli.out.warn("the volume was in use, so files that changed meanwhile may not fit together; stop a database first")
     if destination != "-" and os.geteuid() and Path(destination).is_dir():
         cli.out.hint("The files belong to you. To keep their owners, export to a .tar file.")
+
+
+@command(
+    group,
+    "mount",
+    examples=(
+        "formation volume mount ./data ~/data             read-only, until Ctrl-C",
+        "formation volume mount shop_config /mnt --write",
+    ),
+    output=False,
+)
+def mount_files(
+    cli: Cli,
+    name: VolumeOrPath,
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="An empty directory.")],
+    write: Annotated[bool, typer.Option("--write", help="Allow changes. New files belong to root.")] = False,
+    app: AppName = None,
+) -> None:
+    """Show a volume's live files in a directory.
+
+    The mount lasts until you press Ctrl-C or unmount it, and services keep running. It needs sshfs. Locks do not reach the
+    service, so do not open a database that it is using.
+    """
+    volumes = _volumes_of(cli)
+    content = _find_content(cli, volumes, name, app, may_create=False, missing_hint="formation volume list")
+    with _shown(cli, interrupted="run the command again") as (progress, show):
+
+        def announce() -> None:
+            progress.clear()
+            access = "" if write else ", read-only"
+            cli.out.remark(f"Mounted {_label(name, content)} at {directory}{access}. Press Ctrl-C to unmount it.")
+
+        volumes.mount(content, directory, may_write=write, on_progress=show, on_mounted=announce)
+    cli.out.remark(f"Unmounted {directory}.")
 
 
 class _DeclinedError(Exception):

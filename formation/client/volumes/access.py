@@ -77,7 +77,13 @@ class Access:
 
     @contextmanager
     def opened(self, *, may_write: bool, node: str = "") -> Iterator[Connect]:
-        """Yield the connection to a guest with the volume. What this boots or creates is gone afterwards.
+        """Yield the connection to the volume in a `guest`."""
+        with self.guest(may_write=may_write, node=node) as (vm_id, path):
+            yield connector(self._api, self._signer, vm_id, path)
+
+    @contextmanager
+    def guest(self, *, may_write: bool, node: str = "") -> Iterator[tuple[str, str]]:
+        """Yield the id of a running VM with the volume, and its path there. What this boots or creates is gone afterwards.
 
         Args:
           node: the name of the node for a volume that is on none yet.
@@ -88,7 +94,7 @@ class Access:
                 vm_id, path = stack.enter_context(self._temporary(may_write=may_write, node=node)), _MOUNT_PATH
             self._meter.begin("booting a guest without its service")
             stack.enter_context(maintenance.opened(self._api, self._signer, vm_id, on_tick=self._tick))
-            yield connector(self._api, self._signer, vm_id, path)
+            yield vm_id, path
 
     def stop(self, vms: Sequence[ShownVm]) -> None:
         """Stop VMs one after the other."""

@@ -146,6 +146,39 @@ class VolumesWithFiles(Volumes):
         with _opened_destination(destination) as target, self.reading(content, on_progress) as (channel, is_live):
             return replace(export_tree(channel, os.fsencode(content.subpath), target), is_live=is_live)
 
+    def mount(
+        self,
+        name: str | Content,
+        directory: Path,
+        *,
+        may_write: bool = False,
+        on_progress: OnProgress | None = None,
+        on_mounted: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Show a volume's live files in an empty directory, until someone unmounts it or this call is interrupted.
+
+        It needs sshfs. A service that is running keeps running.
+        """
+        from formation.client.trees.channel import connector, open_channel
+        from formation.client.trees.staging import check_not_importing
+        from formation.client.volumes.sftp import open_sftp
+        from formation.client.volumes.sshfs import check_mountable, serve_mount
+
+        content, meter, signer = self._content_of(name), Meter(on_progress, "starting"), self._find_signer()
+        if content.is_file:
+            raise UsageError(f"cannot mount {content.label}: it is a single file", hint="formation volume export fetches it")
+        _check_used(content)
+        check_mountable(directory)
+        access = self._access(content, meter, lambda _: None)
+        with (
+            access.guest(may_write=may_write) as (vm_id, path),
+            # The lock tells other commands that a temporary VM is in use.
+            open_channel(connector(self._api, signer, vm_id, path), meter, may_write=access.is_temporary) as channel,
+        ):
+            check_not_importing(channel)
+            with open_sftp(self._api, signer, vm_id, may_write=may_write) as session:
+                serve_mount(session, f"{path}/{content.subpath}", directory, may_write=may_write, on_mounted=on_mounted)
+
     @contextmanager
     def reading(self, content: Content, on_progress: OnProgress | None) -> Iterator[tuple[Channel, bool]]:
         """Yield a channel to a guest that has the volume, and whether a service can write to it meanwhile."""
@@ -153,8 +186,7 @@ class VolumesWithFiles(Volumes):
         from formation.client.volumes.access import is_active
 
         meter = Meter(on_progress, "starting")
-        if content.volume.state == "new":
-            raise NotFoundError(f"volume {content.label} is empty: no VM has used it", hint="formation volume list")
+        _check_used(content)
         access = self._access(content, meter, lambda _: None)
         is_live = any(map(is_active, access.users()))
         with (
@@ -171,6 +203,11 @@ class VolumesWithFiles(Volumes):
         from formation.client.volumes.access import Access
 
         return Access(self._api, self._find_signer(), content.volume, meter, on_warning)
+
+
+def _check_used(content: Content) -> None:
+    if content.volume.state == "new":
+        raise NotFoundError(f"volume {content.label} is empty: no VM has used it", hint="formation volume list")
 
 
 def _bind_mounts(app: ShownApp) -> Iterator[list[BindMountJson]]:

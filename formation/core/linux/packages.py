@@ -46,6 +46,7 @@ _PACKAGES = {
     "restic": _Packages("restic", "restic", "restic"),
     "slirp4netns": _Packages("slirp4netns", "slirp4netns", "slirp4netns"),
     "ssh": _Packages("openssh-client", "openssh-clients", "openssh"),
+    "sshfs": _Packages("sshfs", "fuse-sshfs", "sshfs"),
     "tar": _Packages("tar", "tar", "tar"),
     "virtiofsd": _Packages("virtiofsd", "virtiofsd", "virtiofsd"),
     "wireguard-go": _Packages("wireguard-go", "", ""),
@@ -56,6 +57,7 @@ _BOOKWORM_PACKAGES = {"virtiofsd": "qemu-system-common", "wireguard-go": "wiregu
 _MACOS_HINTS = {
     **dict.fromkeys(("buildah", "docker"), "install Docker Desktop, or: brew install podman"),
     "ssh": "add /usr/bin to PATH",
+    "sshfs": "install macFUSE and its SSHFS",
 }
 _INSTALL_COMMANDS = {"debian": "apt install", "fedora": "dnf install", "arch": "pacman -S"}
 

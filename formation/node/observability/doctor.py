@@ -292,6 +292,12 @@ def _backup_tools(_: Host) -> Finding:
     return ok("restic and rclone are installed")
 
 
+def _volume_mounts(_: Host) -> Finding:
+    if find_program("sshfs") is None:
+        return Finding(Mark.NOTE, "formation volume mount needs sshfs, which is not installed", fix=install_hint("sshfs"))
+    return ok("sshfs is installed")
+
+
 def _versions(_: Host) -> Finding:
     return ok(f"Formation {__version__}, Python {platform.python_version()}, {platform.system()} {platform.release()}")
 
@@ -474,6 +480,7 @@ CHECKS: dict[str, Callable[[Host], Finding]] = {
     "gpus": _gpus,
     "shares": _shares,
     "backup tools": _backup_tools,
+    "volume mount": _volume_mounts,
     "mesh port": _mesh_port,
     "pings": _pings,
     "suspend": _suspend,

@@ -17,6 +17,8 @@ from formation.p2p.service import P2pService
 from formation.p2p.transport import StreamHandler
 from formation.pack.base.rootfs import BaseFiles
 from formation.pack.builder.image import BuildProgress
+from formation.pack.fs.cpio import regular_file, with_parents, write_cpio
+from formation.pack.kernel.files import SSH_PATH
 from formation.pack.service import BuiltImage, PackService
 from formation.pack.store.caches import cache_of
 from formation.testing.transport import LoopbackNetwork
@@ -33,7 +35,7 @@ def small_base(cache_dir: Path, *, report: Callable[[str], None], architecture: 
     report("making a small base")
     (place / "vmlinux").write_bytes(random.Random(1 if architecture is NATIVE else 5).randbytes(700_000))
     (place / "initramfs.cpio").write_bytes(random.Random(2).randbytes(300_000))
-    (place / "ssh.cpio").write_bytes(random.Random(3).randbytes(200_000))
+    (place / "ssh.cpio").write_bytes(write_cpio(with_parents([regular_file(SSH_PATH, random.Random(3).randbytes(200_000))])))
     (place / "optional.cpio").write_bytes(random.Random(4).randbytes(1000))
     (place / "containers.cpio").write_bytes(random.Random(6).randbytes(1100))
     (place / "crun.cpio").write_bytes(random.Random(7).randbytes(1200))

@@ -17,6 +17,7 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.registry_login import LOGIN_SIZE_MAX_BYTES, RegistryLogin, parse_login
 from formation.core.errors import UsageError
 from formation.core.ids import NodeId, check_digest, check_label
+from formation.core.linux.architecture import NATIVE
 from formation.core.model.images.builds import source_of
 from formation.core.model.images.origin import is_own, origin_of, origin_text
 from formation.core.units import format_duration, format_size
@@ -86,6 +87,7 @@ class ImageBuildApi:
             ApiRoute(
                 "GET", "/v1/exports/{ref:path}", self.export_image, query=("account", "platform"), answer="application/x-tar"
             ),
+            ApiRoute("GET", "/v1/ssh-server", self.get_ssh_server, query=("platform",), answer="application/gzip"),
         )
 
     async def offer_context(self, request: RouteRequest) -> Job[ImageJob[jobs.OfferedContext]]:
@@ -245,6 +247,15 @@ class ImageBuildApi:
         record = self._images.find(request.path["ref"], account=account_of(request), architecture=platform_of(request))
         bundle = await self._pack.export_image(record.digest, key=self._key, built_by=record.built_by)
         return Download("application/x-tar", bundle.tar())
+
+    async def get_ssh_server(self, request: RouteRequest) -> RouteResponse:
+        """Download the guests' SSH and SFTP servers, to run them in a guest whose image lacks them."""
+        archive = await self._pack.ssh_server(platform_of(request) or NATIVE)
+
+        async def chunks() -> AsyncIterator[bytes]:
+            yield archive
+
+        return Download("application/gzip", chunks())
 
     async def _login(self, request: RouteRequest, reference: BaseReference) -> RegistryLogin | None:
         app, repository = request.query.get("app", ""), f"{reference.host}/{reference.name}"

@@ -1,0 +1,109 @@
+"""An adapter for sshfs, which mounts a directory of an SFTP server that it reaches through its standard input and output."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryFile
+
+from formation.client.session import GuestSession
+from formation.client.volumes.sftp import CAUSE_LENGTH_MAX
+from formation.core.errors import FormationError, HostError, UnavailableError, UsageError
+from formation.core.linux.packages import find_program, install_hint
+from formation.core.model.guest_exec import PAYLOAD_SIZE_MAX_BYTES, Kind
+
+_POLL_INTERVAL_S = 0.1
+# sshfs finishes the requests that are under way before it unmounts.
+_EXIT_TIMEOUT_S = 10.0
+# Without its directory cache, the kernel's own lasts a second. `auto_unmount` also covers SIGKILL.
+_OPTIONS = "passive,dir_cache=no,auto_unmount,nosuid,nodev,fsname=formation"
+
+
+def check_mountable(directory: Path) -> str:
+    """Return the path of sshfs, or raise if it is missing or a mount would hide a directory's files."""
+    if not (program := find_program("sshfs")):
+        raise HostError("cannot mount the volume: sshfs is not installed", hint=install_hint("sshfs"))
+    try:
+        is_free = not (os.path.ismount(directory) or any(directory.iterdir()))
+    except OSError as exc:
+        raise UsageError(f"cannot mount at {directory}: {exc.strerror}", hint=f"mkdir {directory}") from exc
+    if not is_free:
+        raise UsageError(f"cannot mount at {directory}: it is not an empty directory", hint="create one with mkdir")
+    return program
+
+
+def serve_mount(
+    session: GuestSession, source: str, directory: Path, *, may_write: bool, on_mounted: Callable[[], None]
+) -> None:
+    """Mount a directory of an SFTP server, and return after an unmount or a `KeyboardInterrupt`.
+
+    Raises:
+      HostError: sshfs has failed.
+      UnavailableError: the server has ended.
+    """
+    options = _OPTIONS + ("" if may_write else ",ro")
+    command = (check_mountable(directory), "-f", "-o", options, f":{source}", str(directory.absolute()))
+    lost: list[str] = []
+    with TemporaryFile() as errors:
+        # Ctrl-C must not reach it, so that it ends while its server still responds.
+        process = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, start_new_session=True
+        )
+        try:
+            threading.Thread(target=_send_requests, args=(process, session), daemon=True).start()
+            threading.Thread(target=_pass_responses, args=(session, process, lost), daemon=True).start()
+            while process.poll() is None and not (lost or os.path.ismount(directory)):
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(_POLL_INTERVAL_S)
+            if process.returncode is None and not lost:
+                try:
+                    on_mounted()
+                    process.wait()
+                except KeyboardInterrupt:
+                    # This is the usual end, after which a detached volume is still backed up.
+                    return
+        finally:
+            _end(process)
+        if lost:
+            hint = "if its VM has stopped or restarted, run the command again"
+            raise UnavailableError(f"the guest no longer serves the volume: {lost[0]}", hint=hint)
+        if process.returncode:
+            errors.seek(0)
+            cause = " ".join(errors.read(CAUSE_LENGTH_MAX).decode(errors="replace").split())
+            raise HostError(f"sshfs failed: {cause}", hint=f"check that you can write to {directory} and to /dev/fuse")
+
+
+def _send_requests(process: subprocess.Popen[bytes], session: GuestSession) -> None:
+    assert process.stdout is not None
+    with process.stdout as requests:
+        while (data := os.read(requests.fileno(), PAYLOAD_SIZE_MAX_BYTES)) and session.write(data):
+            pass
+
+
+def _pass_responses(session: GuestSession, process: subprocess.Popen[bytes], lost: list[str]) -> None:
+    """Add to `lost` why the server has ended. The end of its input then makes sshfs unmount."""
+    assert process.stdin is not None
+    messages = b""
+    with suppress(BrokenPipeError), process.stdin as responses:
+        try:
+            for frame in session.frames():
+                if frame.kind is Kind.DATA:
+                    responses.write(frame.data)
+                    responses.flush()
+                elif frame.kind is Kind.ERROR_DATA:
+                    messages = (messages + frame.data)[-CAUSE_LENGTH_MAX:]
+            lost.append(messages.decode(errors="replace").strip() or "its SFTP server has ended")
+        except FormationError as exc:
+            lost.append(exc.message)
+
+
+def _end(process: subprocess.Popen[bytes]) -> None:
+    process.terminate()
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(_EXIT_TIMEOUT_S)
+    process.kill()
+    process.wait()
