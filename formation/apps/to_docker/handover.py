@@ -13,7 +13,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 
 from msgspec import structs
@@ -32,6 +32,7 @@ from formation.apps.to_docker.copying import Copier
 from formation.apps.to_docker.destinations import AnonymousVolume, BoundPath, NamedVolume
 from formation.apps.to_docker.images import Convert, copy_image
 from formation.apps.to_docker.plan import HandoverPlan
+from formation.client.vms import maintenance
 from formation.client.volumes.api import VolumesWithFiles
 from formation.core.errors import ConflictError, FormationError, HostError, InterruptedByUserError, error_from_code
 
@@ -52,7 +53,7 @@ class Handover:
     timeout_s: float | None = None
     """How long each VM may take to stop."""
     kept: dict[str, str] = field(default_factory=dict)
-    """Where the earlier data of Docker and of the paths is now, by what the user knew it as."""
+    """Maps each volume or path that has earlier data of Docker, also from earlier attempts, to what that was known as."""
     _record: HandoverRecord | None = None
     _has_stopped: bool = False
 
@@ -64,6 +65,7 @@ class Handover:
             if self._record != self.plan.record:
                 raise rival
             if not self.plan.is_copied:
+                self.kept |= self.plan.kept
                 self._copy()
                 self._take_down()
             outcome = f"{self.session.name} is down here, and Docker has all its data."
@@ -90,11 +92,21 @@ class Handover:
             self._check_not_in_docker()
             self._remove_leftovers()
             volumes = tuple(sorted({part.volume for each in plan.destinations for part in each.parts}))
-            self._write(HandoverRecord(phase="copying", release=plan.observed.number, running=plan.running, volumes=volumes))
+            number = plan.observed.number
+            self._write(HandoverRecord(phase="copying", release=number, running=plan.running, volumes=volumes, kept=plan.kept))
             self._has_stopped = True
             stop_services(self.session, (), report)
-            self._copy_data(report, undo)
+            with self._app_vm_opened(report):
+                self._copy_data(report, undo)
             self._check_unchanged()
+
+    def _app_vm_opened(self, report: Reporter) -> AbstractContextManager[object]:
+        """Boot the app VM without its services once, and not for each of its volumes."""
+        observed, api = self.plan.observed, self.session.api
+        holders = {observed.volumes[part.volume].vm_id for each in self.plan.destinations for part in each.parts}
+        if observed.app_vm is None or (vm_id := observed.app_vm.record.vm_id) not in holders:
+            return nullcontext()
+        return maintenance.opened(api, self.session.signer, vm_id, on_tick=lambda _: report("waiting", "", "its volumes"))
 
     def _take_down(self) -> None:
         """The nodes finish a removal by themselves, so from here on nothing is undone."""
@@ -126,17 +138,22 @@ class Handover:
         existing = docker.volume_names()
         for volume in named:
             if volume.label in existing:
-                self.kept[volume.label] = f"the volume {copier.keep_volume(volume.label, existing)}"
+                self._note_kept(copier.keep_volume(volume.label, existing), volume.label)
         self._remove_containers(named, list(anonymous.values()))
         for volume in named:
             docker.run("volume", "rm", volume.label, may_miss=True)
             copier.fill_volume(volume, volume.label, volume.labels)
         for path in staged:
             if (kept := copier.replace_path(path)) is not None:
-                self.kept[path.bound.label] = str(kept)
-                undo.callback(self.kept.pop, path.bound.label)
+                self.kept[str(kept)] = path.bound.label
+                undo.callback(self.kept.pop, str(kept))
         self._advance(incomplete=())
         self._create_containers(anonymous, undo)
+
+    def _note_kept(self, volume: str, label: str) -> None:
+        assert self._record is not None
+        self.kept[volume] = label
+        self._advance(kept={**self._record.kept, volume: label})
 
     def _remove_containers(self, named: Sequence[NamedVolume], anonymous: Sequence[AnonymousVolume]) -> None:
         """Remove the containers that have Docker's earlier data. Their anonymous volumes stay."""
@@ -146,7 +163,7 @@ class Handover:
                 self._docker.run("container", "rm", container.id)
                 for mount in container.volumes:
                     if (label := f"{container.service}:{mount.destination}") in labels:
-                        self.kept[label] = f"the volume {mount.name}"
+                        self._note_kept(mount.name, label)
 
     def _create_containers(self, anonymous: Mapping[str, AnonymousVolume], undo: ExitStack) -> None:
         """Compose gives a container the anonymous volumes of the one that it replaces, so those get a placeholder first."""

@@ -81,6 +81,12 @@ class HandoverPlan:
         external = {network.name for network in self.config.networks.values() if network.external}
         return sorted(external - self.inventory.networks.keys())
 
+    @property
+    def kept(self) -> dict[str, str]:
+        """What the attempts of an unfinished move have kept, as far as Docker still has it."""
+        earlier = self.record.kept if self.record is not None and self.record.phase == "copying" else {}
+        return {name: label for name, label in earlier.items() if name in self.inventory.volumes}
+
     def check(self) -> None:
         """Raise `ConflictError` if the plan cannot be applied."""
         if problems := list(dict.fromkeys(self.findings.problems)):

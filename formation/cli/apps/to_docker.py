@@ -3,34 +3,24 @@
 from __future__ import annotations
 
 import os
-import tarfile
-from collections.abc import Callable
 from functools import partial
-from pathlib import Path
-from tempfile import TemporaryDirectory
 
-from formation.api.image_jobs import PULL_IMAGE
 from formation.apps.engine.progress import AppProgress
 from formation.apps.engine.session import AppSession
 from formation.apps.from_docker.engine import Docker
 from formation.apps.to_docker.compose import Compose
 from formation.apps.to_docker.handover import Handover
 from formation.apps.to_docker.plan import HandoverPlan, plan_handover
-from formation.cli.actions.download import download
 from formation.cli.apps.applying import live_progress
 from formation.cli.apps.options import accept_definition, read_definition
 from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.termination import interrupted_by_termination
-from formation.cli.images.import_export import unpack_export
+from formation.cli.images.for_docker import convert_image
 from formation.cli.images.session import image_session
-from formation.client.images.lookup import get_image
-from formation.client.images.session import OnLine, ProgressLine
-from formation.client.node import segment
-from formation.core.errors import HostError, UsageError
+from formation.core.errors import UsageError
 from formation.core.own_names import own_volumes
-from formation.pack.oci.container_archive import write_container_archive
 
 
 def move_to_docker(cli: Cli, options: ProjectOptions, *, yes: bool, timeout_s: float | None) -> int:
@@ -47,11 +37,12 @@ def move_to_docker(cli: Cli, options: ProjectOptions, *, yes: bool, timeout_s: f
         if not _is_accepted(cli, plan, yes=yes):
             return 1
         with live_progress(cli, files.name) as on_progress:
-            handover = Handover(session, plan, partial(_convert_image, cli), on_progress, timeout_s)
+            handover = Handover(session, plan, partial(convert_image, cli), on_progress, timeout_s)
             try:
                 handover.run()
             finally:
-                for label, where in handover.kept.items():
+                for name, label in handover.kept.items():
+                    where = name if os.path.isabs(name) else f"its volume {name}"
                     on_progress(AppProgress("note", "", f"what Docker had in {label} is kept in {where}"))
     _print_result(cli, plan, handover.kept)
     return 0
@@ -81,26 +72,3 @@ def _print_result(cli: Cli, plan: HandoverPlan, kept: dict[str, str]) -> None:
     cli.out.hint(f"Check it: {plan.compose.command('ps')}")
     if volumes:
         cli.out.hint(f"Its data also stays here, in {own_volumes(volumes, plan.observed.origins)}: formation volume list")
-
-
-def _convert_image(cli: Cli, digest: str, tag: str, write: Callable[[bytes], object], on_line: OnLine) -> None:
-    """Fetch an image from the node, and write it as an archive for `docker load`."""
-    session = image_session(cli)
-    if "layers" not in get_image(session, digest):
-        # A node can export only an image that it stores.
-        session.run(PULL_IMAGE, {"image": digest}, on_line)
-    # /tmp is often in memory, and an image may have gigabytes.
-    parent = os.environ.get("TMPDIR") or "/var/tmp"  # noqa: S108
-    try:
-        with TemporaryDirectory(prefix="formation-", dir=parent) as name:
-            work = Path(name)
-            on_line(ProgressLine("export", "reading it from the node"))
-            download(cli, f"/v1/exports/{segment(digest)}", work / "bundle.tar")
-            unpack_export(work / "bundle.tar", work / "bundle")
-            on_line(ProgressLine("convert", "writing it to Docker"))
-            write_container_archive(work / "bundle", digest, write, tag=tag, work=work)
-    except BrokenPipeError:
-        # Docker has ended, and its own message has the cause.
-        raise
-    except (OSError, tarfile.TarError) as exc:
-        raise HostError(f"cannot convert the image in {parent}: {exc}", hint="free some space there, or set TMPDIR") from exc

@@ -149,8 +149,8 @@ class Apps:
           from_docker: take the project's images and volumes from this machine's Docker, and stop it there.
           options: the other arguments of `load`.
         """
-        from formation.apps.deploy.data.other_disks import with_in_place_offer
         from formation.apps.deploy.data.request import Request
+        from formation.apps.deploy.other_disks import with_in_place_offer
         from formation.apps.deploy.plan_files import plan_files
         from formation.compose.definition import AppDefinition
         from formation.compose.mapping import file_server

@@ -53,9 +53,10 @@ def serve_mount(
         process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, start_new_session=True
         )
+        responding = threading.Thread(target=_pass_responses, args=(session, process, lost), daemon=True)
         try:
             threading.Thread(target=_send_requests, args=(process, session), daemon=True).start()
-            threading.Thread(target=_pass_responses, args=(session, process, lost), daemon=True).start()
+            responding.start()
             while process.poll() is None and not (lost or os.path.ismount(directory)):
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(_POLL_INTERVAL_S)
@@ -68,9 +69,13 @@ def serve_mount(
                     return
         finally:
             _end(process)
-        if lost:
+            causes = list(lost)
+            session.abort()
+            if responding.is_alive():
+                responding.join(_EXIT_TIMEOUT_S)
+        if causes:
             hint = "if its VM has stopped or restarted, run the command again"
-            raise UnavailableError(f"the guest no longer serves the volume: {lost[0]}", hint=hint)
+            raise UnavailableError(f"the guest no longer serves the volume: {causes[0]}", hint=hint)
         if process.returncode:
             errors.seek(0)
             cause = " ".join(errors.read(CAUSE_LENGTH_MAX).decode(errors="replace").split())

@@ -118,7 +118,7 @@ def interrupt(node: Node, project: Path, number: int, *, after: str = "", once=l
     return rest
 
 
-def move_as_user(node: Node, project: Path) -> str:
+def move_as_user(node: Node, project: Path, command: str = "up --from-docker") -> str:
     """Move a project as a user who has the account's key and the groups of both sockets, and return the output."""
     home, user = node.lan.directory / "user", as_user.USER
     variables = f"HOME={home} XDG_STATE_HOME={home} FORMATION_CONFIG={home}/config.toml"
@@ -126,7 +126,7 @@ def move_as_user(node: Node, project: Path) -> str:
         install -d -o {user} {home}; install -o {user} -m 600 {node.directory}/account.key {node.config} {home}
         chgrp {user} {node.socket} ${{DOCKER_HOST#unix://}}; chmod g+rw {node.socket}
         setpriv --groups {user} unshare --mount {sys.executable} -m {as_user.__name__} \\
-            env -C {project} {variables} {shlex.join(PROGRAM)} up --from-docker 2>&1
+            env -C {project} {variables} {shlex.join(PROGRAM)} {command} 2>&1
     """
     print(printed := node.run(script, cwd=ROOT, check=False))
     return printed

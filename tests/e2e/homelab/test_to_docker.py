@@ -13,9 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e import as_user
 from tests.e2e.conftest import PROGRAM, wait_for
 from tests.e2e.homelab.lan import MARKS, Node
-from tests.e2e.homelab.test_from_docker import SERVER, engine, here, node, refusal  # noqa: F401
+from tests.e2e.homelab.test_from_docker import SERVER, engine, here, move_as_user, node, refusal  # noqa: F401
 
 pytestmark = [pytest.mark.deep("homelab"), *MARKS]
 LEAVE = ("down", "--to-docker")
@@ -28,7 +29,7 @@ services:
     networks: [default, proxy]
     depends_on: [db]
     volumes: [data:/data, "./conf:/conf:ro", ./bound:/bound, ./one.json:/one.json, photos:/photos, /anonymous]
-  db: {build: db}
+  db: {build: db, x-formation: {vm: own}}
 volumes:
   data:
   photos: {external: true, name: Family_Photos}
@@ -69,7 +70,8 @@ def started(node: Node, project: Path, *arguments: str | Path, until: str) -> It
             yield process
         finally:
             process.terminate()
-            print(process.stderr.read())
+            print(rest := process.stderr.read())
+    assert "Traceback" not in rest
 
 
 def test_a_project_comes_from_docker_takes_writes_and_goes_back_with_them(node: Node, engine: ExitStack) -> None:
@@ -102,7 +104,7 @@ def test_a_project_comes_from_docker_takes_writes_and_goes_back_with_them(node: 
     with started(node, shop, *LEAVE, until="copied my_shop_data") as process:
         os.killpg(process.pid, signal.SIGKILL)
 
-    node.formation(*LEAVE, cwd=shop)
+    assert "my_shop_data.replaced.1" in node.formation(*LEAVE, cwd=shop).stderr
     assert (in_docker("web", LIST), in_docker("db", LIST_DB)) == listed
     assert in_docker("web", "cat /data/journal") == "stopped\n" * 3
     assert page() == "page"
@@ -155,7 +157,8 @@ def test_a_volume_is_mounted_live_and_leaves_with_its_attributes(node: Node, eng
         subprocess.run(("umount", mount), check=True)
         assert process.wait(120) == 0
 
-    # Docker has never had this project, and the app is down.
-    node.formation(*LEAVE, cwd=notes)
+    # Docker has never had this project, the app is down, and the user is not root.
+    os.chown(notes, as_user.USER, as_user.USER)
+    assert "notes has moved to Docker" in move_as_user(node, notes, "down --to-docker")
     assert "user.tag=0xff00" in node.run("docker compose exec -T web getfattr -d -e hex /data/page", cwd=notes)
     assert ((notes / "bound/file").read_text(), (notes / "bound/file").stat().st_uid) == ("two\n", 999)

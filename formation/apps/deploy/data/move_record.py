@@ -50,6 +50,8 @@ class HandoverRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The account's volumes whose data Docker gets."""
     incomplete: tuple[str, ...] = ()
     """The volumes of Docker that are being filled, and that no container has had."""
+    kept: dict[str, str] = {}
+    """Maps each volume in which an attempt has kept Docker's earlier data to what the user knew that data as."""
 
 
 def read_handover(session: AppSession) -> HandoverRecord | None:

@@ -132,7 +132,7 @@ async def test_docker_gets_all_files_and_keeps_what_it_had(autojump_clock, user,
         write(await me.call(guest, me, "./same"), {"file": "same"})
         assert "whose data may be newer" in str((await me.call(planned, me)).findings.questions)
 
-        kept = await me.call(move, me)
+        kept = {label: name for name, label in (await me.call(move, me)).items()}
 
         assert (me.vms, sh("docker ps --format '{{.Names}}'")) == ({}, "shop-db-1")
         for path, source in sources.items():
@@ -143,7 +143,7 @@ async def test_docker_gets_all_files_and_keeps_what_it_had(autojump_clock, user,
             assert (os.getxattr(copy / "a", "system.posix_acl_default"), os.listxattr(copy / "a/b")) == (ACL, [])
         assert kept.keys() == {"shop_data", "db:/anonymous", "./a,b/bound"}
         assert texts(in_volume("shop_data.replaced.1")) == {"old": "old\n"}
-        assert texts(in_volume(kept["db:/anonymous"].split()[-1])) == {"from-image": "old"}
+        assert texts(in_volume(kept["db:/anonymous"])) == {"from-image": "old"}
         assert texts(me.directory / "a,b/bound.replaced.1") == {"old": "old"}
         assert not list(me.directory.rglob(".formation-move*"))
         assert "formation-move" not in sh("docker ps -a; docker images")
@@ -197,6 +197,7 @@ async def test_a_fault_after_any_change_loses_nothing_and_can_be_repeated(
                 assert texts(me.directory).keys() == {"compose.yaml", "bound/file"}
                 assert texts(me.directory / "bound") == {"file": "old"}
         assert attempt > 8
+        print("ATTEMPTS", attempt, left)
         assert [texts(mounted(path)) for path in ("/data", "/anonymous", "/bound")] == [{"file": "new"}] * 3
         assert (me.vms, sh("docker ps -a --format '{{.Names}} {{.State}}'")) == ({}, "shop-db-1 running")
         assert texts(in_volume("shop_data.replaced.1")) == texts(me.directory / "bound.replaced.1") == {"file": "old"}

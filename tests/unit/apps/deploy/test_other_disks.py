@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import typer
 
-from formation.apps.deploy.data import other_disks
+from formation.apps.deploy import other_disks
 from formation.cli.framework.context import Cli
 from formation.cli.main import run_command_line
 from formation.client.backups.folders import choose_folder
