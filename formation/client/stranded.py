@@ -100,7 +100,7 @@ class StrandedRecovery:
         incomplete = {item.app for item in items if item.problem} - {""}
         apps -= {"", *incomplete}
         for vms in poll(self._vms, interval_s=POLL_S):
-            late = [vm for vm in vms if (vm["vm_id"] in ids or app_of(vm) in apps) and not _is_back(vm)]
+            late = [vm for vm in vms if (vm["vm_id"] in ids or app_of(vm) in apps) and not is_back(vm)]
             yield {vm["spec"]["name"]: vm["reason"] or vm["phase"] for vm in late}
             if all(vm["phase"] in ENDED_PHASES or (app_of(vm) in incomplete and vm["spec"].get("depends_on")) for vm in late):
                 return
@@ -210,7 +210,8 @@ def _has_untracked_volumes(vm: ShownVm) -> bool:
     return bool(vm["spec"]["volumes"]) and not vm["placement"] and fence == UNKNOWN_PLACEMENT.fence
 
 
-def _is_back(vm: ShownVm) -> bool:
+def is_back(vm: ShownVm) -> bool:
+    """Whether a VM is as its owner wants it."""
     if vm["spec"]["desired"] != "running" or vm["phase"] == "standby":
         return True
     if vm["spec"].get("job"):

@@ -147,7 +147,7 @@ def test_neither_a_node_nor_an_account_gets_the_data_of_another():
         home = world.holder(vm.vm_id)
         request = sources.SourceRequest("point", vm.owner, vm.vm_id)
         with pytest.raises(DeniedError):
-            await world[1 - home].targets._sources._request(world.node_ids[home], request, 60)
+            await world[1 - home].targets.sources._request(world.node_ids[home], request, 60)
         api = RestoreApi(world[0].local, None, None, None, None, world[0].targets)
         permit = await do(lambda cloud: cloud.permit(TARGETS_VERB, world.node_ids[0]))
         body = b'{"source": {"location": "/nonexistent"}}'

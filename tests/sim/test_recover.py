@@ -9,6 +9,7 @@ import trio
 
 from formation.apps.backups import selection
 from formation.apps.recovery import home
+from formation.cli.vms.stranded_apps import AppRecovery
 from formation.core.errors import ConflictError, HostError
 from formation.core.event import ClaimMade
 from formation.core.model.workload.update_policy import UpdatePolicy
@@ -31,7 +32,8 @@ URL = "ntfy://inbox.invalid/canary"
 def side_app(directory, name, **environment):
     service = DB | {"environment": DB["environment"] | {"SERVICE": name} | environment, "volumes": [], "networks": ["proxy"]}
     (directory / name).mkdir(parents=True, exist_ok=True)
-    model = {"services": {f"{name}-server": service}, "networks": {"proxy": {"external": True}}}
+    (directory / "shared.env").write_text(f"LAST={name}")
+    model = {"services": {f"{name}-server": service | {"env_file": "../shared.env"}}, "networks": {"proxy": {"external": True}}}
     (directory / name / "compose.yaml").write_text(json.dumps(model))
     return directory / name
 
@@ -122,7 +124,8 @@ def test_one_command_brings_back_all_apps_with_their_settings_and_files(lost, tm
         assert lost["rows"] <= rows_of(world)
         assert [app.name for app in await do(lambda cloud: cloud.apps.list())] == ["blog", APP, "users"]
         assert await do(lambda cloud: settings_of(world, cloud)) == lost["settings"]
-        assert not (await do(lambda cloud: cloud.apps.up(tmp_path / "projects/blog", environ={}))).has_changed
+        assert not (await do(lambda cloud: cloud.apps.up(tmp_path / "projects/users", environ={}))).has_changed
+        assert ((tmp_path / "projects/blog/compose.yaml").exists(), "shared.env differs" in messages) == (True, True)
         await do(lambda cloud: cloud.apps.backup(APP))
 
         # What the owner removes afterwards stays removed.
@@ -167,35 +170,65 @@ def test_what_is_not_back_stays_a_problem_and_the_same_command_goes_on(lost, tmp
     on_new_machine(story, monkeypatch)
 
 
-def test_one_command_takes_the_cluster_over_and_starts_the_apps_from_their_copies(monkeypatch):
-    async def script(world, user):
-        async def restart():
-            await world[1].state.lineage.switched.wait()
-            await trio.sleep(1)
-            await restart_in_successor(world, 1)
+async def lose_first(world):
+    world.checks.fault_count += 1
+    world.destroyed.add(0)
+    await world.cut_power(0)
+    await trio.sleep(40)
 
+
+async def take_over(world, run, line):
+    async def restart():
+        await world[1].state.lineage.switched.wait()
+        await trio.sleep(1)
+        await restart_in_successor(world, 1)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(restart)
+        status, _, messages = await run(line, at=1)
+        nursery.cancel_scope.cancel()
+    return status, messages
+
+
+def test_one_command_takes_the_cluster_over_with_the_apps_and_the_targets(tmp_path, monkeypatch):
+    async def script(world, user):
+        await user._terminal.run(lambda cloud: (cloud.backups.targets.add("usb", str(tmp_path)), cloud.apps.backup(APP)), 0)
         before = two_machines.rows_of(world)
         await two_machines.add_second(world)
-        world.checks.fault_count += 1
-        world.destroyed.add(0)
-        await world.cut_power(0)
-        await trio.sleep(40)
+        await lose_first(world)
         with monkeypatch.context() as patch:
             run = CommandLine(user._terminal, patch).run
             status, _, plan = await run("recover", at=1)
-            assert (status, "shop-db: continues from a copy" in plan, "quorum" in plan or "voter" in plan) == (
-                2,
-                True,
-                False,
-            ), plan
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(restart)
-                status, _, messages = await run("recover --yes", at=1)
-                nursery.cancel_scope.cancel()
-            assert status == 0, messages
+            assert (status, "shop-db: continues from a copy" in plan, "quorum" in plan or "voter" in plan) == (2, True, False)
+            status, messages = await take_over(world, run, f"recover --from {tmp_path} --yes")
+            assert (status, "comes from its backup" in messages) == (0, False), messages
             assert two_machines.rows_of(world) == before
+            assert (await run(f"app backup {APP} -o json", at=1))[1].count('"usb"') == 1
             assert "No machine with your apps is lost" in (await run("recover", at=1))[2]
         world.checks.fault_count -= 1
+
+    two_machines.check(script)
+
+
+@deep
+@pytest.mark.parametrize("has_copies", [True, False])
+def test_an_app_comes_from_the_target_only_if_the_cluster_has_none_of_its_data(tmp_path, monkeypatch, has_copies):
+    def refuse(_, item):
+        raise ConflictError("it cannot continue", hint="")
+
+    async def script(world, user):
+        await user._terminal.run(lambda cloud: (cloud.backups.targets.add("usb", str(tmp_path)), cloud.apps.backup(APP)), 0)
+        if has_copies:
+            await two_machines.add_second(world)
+        else:
+            await world.boot_machines(1)
+            await trio.sleep(1)
+        await lose_first(world)
+        await world.client(1).post("/v1/cordon", b'{"cordon": "open"}')
+        with monkeypatch.context() as patch:
+            patch.setattr(AppRecovery, "_with_copy", refuse)
+            plan = (await CommandLine(user._terminal, patch).run(f"recover --from {tmp_path}", at=1))[2]
+        assert (f"{APP} comes from its backup" in plan) != has_copies, plan
 
     two_machines.check(script)
 

@@ -97,6 +97,9 @@ def _keep_project(
     applied = observed.applied
     if shown.files is None or shown.files.request.is_files_only:
         return "" if shown.rollback_of or applied is None else applied.project or ""
+    if shown.files.definition.is_selection and not is_release and applied is not None and applied.project:
+        # The files may have a draft of another service.
+        return ""
     try:
         project = store_project(session, collect_project(shown.files.definition, target.services))
         if not is_release and applied is not None and project not in ("", applied.project):

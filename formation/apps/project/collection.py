@@ -39,7 +39,10 @@ def collect_project(app: AppDefinition, services: Sequence[ServiceRelease]) -> K
     if inputs.shell_variables:
         if not env_files and directory / ".env" in files:
             env_files.append(directory / ".env")
-        env_files.append(shell_file := directory / SHELL_FILE_NAME)
+        # As in the shell, the other files can use these variables, and cannot override them.
+        shell_file = directory / SHELL_FILE_NAME
+        others = [each for each in env_files if each != shell_file]
+        env_files = [shell_file, *others, shell_file] if others else [shell_file]
         earlier = files[shell_file].content if shell_file in files else b""
         files[shell_file] = _kept(shell_file, _PRIVATE_MODE, earlier + _env_file_of(inputs.shell_variables))
     omitted = _add_other_paths(files, inputs, directory, services)
@@ -50,7 +53,7 @@ def collect_project(app: AppDefinition, services: Sequence[ServiceRelease]) -> K
         has_default_name=app.has_default_name,
         has_name_from_file=app.has_name_from_file,
         compose_files=tuple(os.fsencode(places.get(path, path)) for path in inputs.compose_files),
-        env_files=tuple(map(os.fsencode, dict.fromkeys(env_files))),
+        env_files=tuple(map(os.fsencode, env_files)),
         profiles=inputs.profiles,
         omitted=tuple(map(os.fsencode, omitted)),
     )

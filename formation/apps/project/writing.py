@@ -38,7 +38,8 @@ class Layout:
     def __init__(self, project: KeptProject, root: Path | None) -> None:
         self._project = project
         original = path_of(project.directory)
-        self._common = Path(os.path.commonpath([original, *(each.path.parent for each in project.files if _is_file(each))]))
+        directories = (each.path.parent if _is_file(each) else each.path for each in project.files)
+        self._common = Path(os.path.commonpath([original, *directories]))
         self._root = None if root is None or root.absolute() == original else root.absolute()
         self.directory = self.place_of(original)
 
@@ -66,6 +67,11 @@ class Layout:
                 f"cannot write the files of {project.name}: other content is in {names}; nothing was written",
                 hint=f"name an empty directory: formation app files {project.name} DIRECTORY",
             )
+        return self.write_missing()
+
+    def write_missing(self) -> WrittenProject:
+        """Write what is missing, whatever the other files have. Raises `HostError`."""
+        project = self._project
         # Links come last, so that nothing is written through one of them.
         for file in sorted(self.missing(), key=lambda each: stat.S_ISLNK(each.mode)):
             _write_file(self.place_of(file.path), file)

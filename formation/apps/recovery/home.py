@@ -17,6 +17,8 @@ from functools import partial
 from formation.apps.backups.catalog import Found, Source
 from formation.apps.backups.choice import unfinished
 from formation.apps.backups.plan import RestorePlan, plan_restore
+from formation.apps.backups.points import ClusterPoints
+from formation.apps.backups.releases import volumes_of
 from formation.apps.backups.restore import Restore
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.records import list_apps
@@ -25,7 +27,7 @@ from formation.apps.engine.waiting import ServiceError
 from formation.apps.project.contents import KeptProject
 from formation.apps.project.storage import saved_project
 from formation.apps.project.writing import Layout
-from formation.apps.recovery.account_settings import Setting, losses_of, missing_settings
+from formation.apps.recovery.account_settings import Setting, missing_settings
 from formation.apps.recovery.app_settings import (
     restore_names,
     restore_updates,
@@ -41,6 +43,7 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, DeniedError, FormationError, HostError
 from formation.core.model.recovery import Part, begun_key, part_of, pending_key
 from formation.core.model.workload.host.access import allow_command
+from formation.core.units import format_count
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +82,7 @@ class HomeRecovery:
     def __init__(
         self, account: Account, source: Source, key: KeyPair, *, lost_apps: Collection[str] = (), timeout_s: float | None
     ) -> None:
-        """`lost_apps` are deployed here, but their data is only on a lost machine."""
+        """`lost_apps` are deployed here, but cannot continue as they are. Rule 1 applies to them too."""
         self._lost_apps = lost_apps
         self._reporter_of: Callable[[str], Reporter] = lambda _: Reporter(None)
         self._account, self._source, self._key, self._timeout_s = account, source, key, timeout_s
@@ -98,7 +101,7 @@ class HomeRecovery:
 
     def _lacks_app(self, name: str) -> bool:
         if name in self._lost_apps:
-            return True
+            return not self._has_data_here(name)
         if (app := self._recorded.get(name)) is None:
             return self._is_wanted(Part.APP, name)
         if pending_key(Part.APP, name) not in self._pending:
@@ -106,6 +109,15 @@ class HomeRecovery:
         has_run = any(each.outcome in (Outcome.APPLIED, Outcome.REMOVED) for each in app.releases)
         attempt = unfinished(self._session(name))
         return not has_run or (attempt is not None and attempt.replaced is not None)
+
+    def _has_data_here(self, name: str) -> bool:
+        """Whether a reachable machine has one of an app's volumes, or a point of one."""
+        session = self._session(name)
+        observed = session.observe()
+        live = {row["node_id"] for row in session.nodes() if row["live"]}
+        points = ClusterPoints(session, observed, self._key)
+        names = volumes_of(observed.released_services) & observed.volumes.keys()
+        return any(observed.volumes[each].node_id in live or points.sizes_bytes(each) for each in names)
 
     def _plan_app(self, found: Found) -> PlannedApp:
         app = PlannedApp(found=found)
@@ -123,7 +135,8 @@ class HomeRecovery:
         return plan_restore(self._session(name), self._source, None, self._key)
 
     def _plan_settings(self) -> Iterator[Setting]:
-        for name, found in self._home.apps.items():
+        # Of a file that several apps share, the latest release has the latest version.
+        for name, found in sorted(self._home.apps.items(), key=lambda item: -item[1].backup.release.created_ms):
             if name in self.apps or (name in self._recorded and pending_key(Part.SETTINGS, name) in self._pending):
                 yield Setting(Part.SETTINGS, name, "", partial(self._finish_app, found))
         if (saved := self._home.settings) is not None:
@@ -143,13 +156,16 @@ class HomeRecovery:
     def apply(self, reporter_of: Callable[[str], Reporter]) -> list[Shortfall]:
         """Bring back all that is planned, and return what is not as before. `reporter_of` takes an app's name, or none."""
         self._reporter_of = reporter_of
+        # The cluster may have been taken over since the plan.
+        signer = self._account.signer
+        self._account = Account(self._account.api, lambda: signer)
         self._record_pending()
         errors = self.unreadable | self._restore_apps()
         shortfalls = [Shortfall(f"{name} is not back: {error.message}", error.hint) for name, error in errors.items()]
         for setting in (each for each in self.settings if not (each.part is Part.SETTINGS and each.name in errors)):
             try:
                 with reporter_of("").task("", f"restored {setting.part} {setting.name}"):
-                    setting.restore()
+                    setting.restore(self._account)
                 self._account.put(pending_key(setting.part, setting.name), None)
             except FormationError as exc:
                 shortfalls.append(Shortfall(f"cannot restore {setting.part} {setting.name}: {exc.message}", exc.hint))
@@ -199,7 +215,7 @@ class HomeRecovery:
             report("warning", "", f"to start {waiting}, run formation up in the project's directory")
         self._account.put(pending_key(Part.APP, name), None)
 
-    def _finish_app(self, found: Found) -> None:
+    def _finish_app(self, found: Found, _account: Account) -> None:
         """Write an app's files, and raise unless it has its settings. Its restore has only warned of those."""
         name = found.backup.app
         backup = (self.apps[name].found if name in self.apps else found).backup
@@ -219,20 +235,22 @@ class HomeRecovery:
         if self._home.settings is None:
             text = "an earlier version has made these backups, so they have no Compose files and no settings"
             yield Shortfall(text, "set permissions, updates, backup targets, notifications and domains again")
-        elif not self._recorded:
-            yield from (Shortfall(text, hint) for text, hint in losses_of(self._home.settings))
+        elif count := self._home.settings.omitted_count:
+            yield Shortfall(f"{format_count(count, 'large value')} did not fit in the backup", "formation value put KEY VALUE")
 
     def _session(self, name: str) -> AppSession:
         return AppSession(self._account.api, lambda: self._account.signer, name)
 
 
 def _write_files(project: KeptProject, report: Reporter) -> None:
-    """The release has them in any case, so files that are in the way or a missing directory hold nothing up."""
+    """A file that is there already is the owner's, or another app's later version, and stays."""
+    layout, elsewhere = Layout(project, None), f"formation app files {project.name} DIRECTORY"
     try:
-        written = Layout(project, None).write()
-    except (ConflictError, HostError) as exc:
-        report("warning", "", f"{exc.message}; to get them: formation app files {project.name} DIRECTORY")
-        return
+        written = layout.write_missing()
+    except HostError as exc:
+        raise HostError(exc.message, hint=f"write its files elsewhere: {elsewhere}; then formation recover --forget") from exc
+    for path in layout.conflicts():
+        report("warning", "", f"{path} differs from the version that it was deployed with; to get that: {elsewhere}")
     report("note", "", f"its files are in {written.directory}; to change it, run there: {written.command}")
     for path in (each for each in written.omitted if not each.exists()):
         report("warning", "", f"up also reads {path}, which was too large to keep, or unreadable")

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Iterable
-from http import HTTPStatus
+from collections.abc import Iterable, Sequence
 from urllib.parse import urlsplit
 
 import httpx
@@ -16,7 +15,6 @@ ATTEMPT_TIMEOUT_S = 10.0
 # For all addresses together. A service without a health check may open its port after its restore has ended.
 PATIENCE_S = 60.0
 POLL_S = 2.0
-_GATEWAY_ERRORS = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
 
 
 def silent_addresses(endpoints: Iterable[Endpoint]) -> dict[Endpoint, str]:
@@ -31,9 +29,15 @@ def silent_addresses(endpoints: Iterable[Endpoint]) -> dict[Endpoint, str]:
         time.sleep(POLL_S)
 
 
-def can_visit(endpoint: Endpoint) -> bool:
-    """Whether an address can be tried. A TCP route names no host, and UDP has no response that all protocols give."""
-    return not endpoint.url.startswith(("udp:", "tcp://INGRESS:"))
+def visitable(endpoints: Sequence[Endpoint]) -> list[Endpoint]:
+    """Return those of an app's addresses that can be tried from here.
+
+    A TCP route names no host, UDP has no response that all protocols give, and a container's own address on the LAN is out of
+    its node's reach.
+    """
+    on_lan = {each.url for each in endpoints if "://" not in each.url}
+    urls = ((each, urlsplit(each.url)) for each in endpoints if each.url not in on_lan)
+    return [each for each, parts in urls if parts.scheme != "udp" and parts.hostname not in ("ingress", *on_lan)]
 
 
 def _why_silent(url: str) -> str:
@@ -45,7 +49,7 @@ def _why_silent(url: str) -> str:
             return ""
         # The request has no secret, and a home's certificate is often for another name.
         with httpx.stream("GET", url, timeout=ATTEMPT_TIMEOUT_S, verify=False, trust_env=False) as response:  # noqa: S501
-            return f"it responds with status {response.status_code}" if response.status_code in _GATEWAY_ERRORS else ""
+            return f"it responds with status {response.status_code}" if response.is_server_error else ""
     except httpx.RemoteProtocolError as exc:
         return str(exc) if "disconnected" in str(exc) else ""
     except (httpx.HTTPError, OSError) as exc:

@@ -37,7 +37,7 @@ class LostMachines:
 
     @property
     def uncopied_apps(self) -> set[str]:
-        """The apps that cannot continue from the copies in the cluster."""
+        """The apps of which a part cannot continue from the copies in the cluster."""
         return {item.app for item in self._items if item.problem} - {""}
 
     def _new_recovery(self) -> AppRecovery:
@@ -56,7 +56,7 @@ class LostMachines:
             raise
         return None if plan["is_done"] else plan
 
-    def print_plan(self) -> None:
+    def print_plan(self, *, skipped: Collection[str]) -> None:
         """Say what is lost, and what becomes of it."""
         out, plan = self._cli.out, self._successor
         lost = {node["name"] for node in plan["lost"]} if plan else set()
@@ -66,7 +66,7 @@ class LostMachines:
             )
         if plan is not None:
             out.remark(successor.effect_of(plan))
-        for item in self._items:
+        for item in (each for each in self._items if each.app not in skipped):
             out.remark(f"  {own_name(item.name)}: {stranded.continuation_of(item)}")
         for text in self._recovery.consequences():
             out.remark(f"  {text}")

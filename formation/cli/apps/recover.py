@@ -68,7 +68,8 @@ def recover_home(
         home = HomeRecovery(cli.account, source, decryption_key(cli, key), lost_apps=lost.uncopied_apps, timeout_s=timeout_s)
     elif pending_entries(cli.account) and not lost.has_steps:
         raise UsageError("an earlier recovery is unfinished", hint="give its backups with --from LOCATION, or add --forget")
-    lost.print_plan()
+    from_target = home.apps.keys() if home else ()
+    lost.print_plan(skipped=from_target)
     if home is not None:
         _print_plan(cli, home)
     if lost.has_steps or (home is not None and (home.apps or home.settings)):
@@ -78,21 +79,22 @@ def recover_home(
         cli.out.remark("No machine with your apps is lost. On a new machine, add --from and the location of your backups.")
     else:
         cli.out.remark("There is nothing more to bring back from these backups.")
-    shortfalls = lost.apply(yes=yes, timeout_s=timeout_s, skipped=home.apps.keys() if home else ())
+    shortfalls = lost.apply(yes=yes, timeout_s=timeout_s, skipped=from_target)
     if home is not None:
         shortfalls += _apply(cli, home)
     return _conclude(cli, lost, shortfalls)
 
 
 def _set_up_new_machine(cli: Cli, key: Path) -> None:
-    """On a machine without a node, run the two commands that make one. Each says what is wrong if it fails."""
+    """On a machine without a running node, run the two commands that make one. Each says what is wrong if it fails."""
     probe = replace(cli, may_lack_config=True)
-    if probe.is_remote or probe.path("node.manifest").exists() or Path(probe.address).exists():
+    if probe.is_remote or Path(probe.address).exists():
         return
     if not key.is_file():
         raise UsageError(f"{key} is not a file", hint="write the key's words into one; it is read more than once")
     options = ("--config", str(cli.config)) if cli.config else ()
-    for words in (("init", "--key", str(key.absolute())), ("node", "install")):
+    steps: list[tuple[str, ...]] = [] if probe.path("node.manifest").exists() else [("init", "--key", str(key.absolute()))]
+    for words in (*steps, ("node", "install")):
         if subprocess.call((sys.executable, "-P", "-m", "formation", *words, *options), stdout=sys.stderr):
             raise FormationError("this machine has no running node yet", hint="correct that, and run the command again")
 
@@ -107,11 +109,14 @@ def _print_plan(cli: Cli, home: HomeRecovery) -> None:
         if app.error is not None:
             lines.append(f"not possible so far: {app.error.message}")
         if app.project is not None:
-            lines.append(f"its Compose files go to {path_of(app.project.directory)}")
+            directory = path_of(app.project.directory)
+            outside = {str(each.path.parent) for each in app.project.files if not each.path.is_relative_to(directory)}
+            lines.append(f"its Compose files go to {', '.join([str(directory), *sorted(outside)])}")
         for line in lines:
             cli.out.remark(f"  {line}")
     for setting in (each for each in home.settings if each.name not in home.apps or each.details):
-        cli.out.remark(f"It restores {setting.part} {setting.name}" + (f": {setting.details}" if setting.details else ""))
+        verb = "It restores" if setting.is_possible else "It cannot restore"
+        cli.out.remark(f"{verb} {setting.part} {setting.name}" + (f": {setting.details}" if setting.details else ""))
     for note in (*home.notes, *(f"{name} cannot come back: {error.message}" for name, error in home.unreadable.items())):
         cli.out.warn(note)
 
@@ -135,21 +140,26 @@ def _conclude(cli: Cli, lost: LostMachines, shortfalls: list[Shortfall]) -> int:
     from formation.apps.engine.records import list_apps
     from formation.apps.engine.urls import app_urls
     from formation.apps.recovery.home import Shortfall
-    from formation.apps.recovery.visits import can_visit, silent_addresses
+    from formation.apps.recovery.visits import silent_addresses, visitable
     from formation.apps.status.app_status import app_vms
+    from formation.client.stranded import is_back
+    from formation.client.vms.condition import service_of
     from formation.core.app import is_clone
 
     api, owner = cli.client, cli.signer().account_id
     apps = {}
     for app in (each for each in list_apps(api, owner) if not is_clone(each)):
-        apps[app.name] = app_urls(
-            api, owner, [vm for vm in app_vms(api, owner, app.name) if vm["spec"]["desired"] == "running"]
-        )
-    silent = silent_addresses(each for urls in apps.values() for each in urls if can_visit(each))
+        vms = [vm for vm in app_vms(api, owner, app.name) if vm["spec"]["desired"] == "running"]
+        apps[app.name] = app_urls(api, owner, vms)
+        down = [f"{service_of(vm)} ({vm['reason'] or vm['phase']})" for vm in vms if not is_back(vm)]
+        if down:
+            shortfalls.append(Shortfall(f"{app.name} does not run: {', '.join(down)}", f"formation app show {app.name}"))
+    tried = [each for urls in apps.values() for each in visitable(urls)]
+    silent = silent_addresses(tried)
     rows = []
     for name, urls in apps.items():
         for each in urls:
-            result = "does not respond" if each in silent else "responds" if can_visit(each) else "was not tried"
+            result = "does not respond" if each in silent else "responds" if each in tried else "was not tried"
             rows.append({"app": name, "service": each.service, "url": each.url, "result": result})
             if each in silent:
                 text = f"{name} does not respond at {each.url}: {each.problem or silent[each]}"

@@ -168,7 +168,7 @@ class Actions:
         raise NotFoundError("that backup is no longer there; nothing was changed", hint="choose another one")
 
     def _restore(self) -> Result:
-        plan = self._apps.plan_restore(self._name, at=self._chosen_backup()["at"])
+        plan = self._apps.plan_restore(self._name, at=self._chosen_backup()["at"]).unconfirmed()
         needs = [*(each.share for each in plan.folders.offers), *(need.permission for need in plan.access.granted)]
         _refuse_access(self._name, needs, "app restore")
         when = f"{_local_time('%F %T %Z', plan.taken_ms)}, {format_duration((now_ms() - plan.taken_ms) / 1000)} ago"

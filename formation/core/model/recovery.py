@@ -23,6 +23,8 @@ class Part(StrEnum):
     TARGET = "backup target"
     DESTINATION = "notification destination"
     DOMAIN = "domain"
+    DEVICE = "VPN device"
+    VM = "VM"
 
 
 def pending_key(part: Part, name: str) -> str:

@@ -9,6 +9,7 @@ from formation.core.app import AppRecord, Outcome, release_in_use
 from formation.core.model import recovery
 from formation.core.model.activity import restore_key
 from formation.core.model.recovery import Part
+from formation.core.model.vm_networks import device_key
 from formation.core.model.workload.workflow import change_name
 from formation.core.spec import Desired
 from formation.node.owner.problem import Problem
@@ -65,4 +66,8 @@ def _is_back(local: LocalNode, account: str, part: Part, name: str) -> bool:
     if part is Part.TARGET:
         targets = (each for each in view.values_below(entries.KEY_PREFIX) if each.account == account and each.value is not None)
         return any(entries.split_target_key(each.key) == (local.node_id, name) for each in targets)
-    return False
+    if part is Part.DEVICE:
+        network, _, device = name.partition("/")
+        entry = view.value(account, device_key(network, device))
+        return entry is not None and entry.value is not None
+    return part is Part.VM and any((vm.owner, vm.spec.name) == (account, name) for vm in view.vms())

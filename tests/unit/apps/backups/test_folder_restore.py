@@ -76,7 +76,7 @@ def test_overwriting_needs_a_backup_with_folders(node):
 
 
 def test_overwriting_passes_over_a_newer_point_of_the_cluster(monkeypatch):
-    at_target = Found(backup=SimpleNamespace(folders=(saved("/media"),)), until_ms=1000, source="usb")
+    at_target = Found(backup=SimpleNamespace(folders=(saved("/media"),), volumes=()), until_ms=1000, source="usb")
     for name in ("Targets", "Catalog", "ClusterPoints", "Selection"):
         monkeypatch.setattr(choice, name, MagicMock())
     choice.ClusterPoints().find.return_value = SimpleNamespace(taken_ms=5000, volumes=())

@@ -36,3 +36,9 @@ def test_any_protocol_counts_as_a_response_but_a_proxys_error_does_not(monkeypat
             threading.Thread(target=serve, daemon=True).start()
         silent = visits.silent_addresses([Endpoint("web", f"{scheme}://127.0.0.1:{server.getsockname()[1]}")])
     assert (not silent) == responds, silent
+
+
+def test_only_what_this_machine_can_reach_is_tried():
+    urls = ["192.168.1.53", "http://192.168.1.53:80/", "no address on the LAN", "udp://10.0.0.1:53", "tcp://INGRESS:22"]
+    endpoints = [Endpoint("dns", url) for url in (*urls, "http://192.168.1.11:8080/")]
+    assert visits.visitable(endpoints) == endpoints[-1:]

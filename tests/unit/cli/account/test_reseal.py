@@ -23,6 +23,7 @@ def test_a_rejected_set_is_reported_and_the_others_are_resealed(monkeypatch):
     account = {"key": NEW.public_key.hex(), "recovery_key": ""}
     monkeypatch.setattr(reseal, "Client", lambda *_, **__: SimpleNamespace(fetch=lambda *_: account))
     monkeypatch.setattr(reseal, "list_sets", lambda _: sets)
+    monkeypatch.setattr(reseal, "list_apps", lambda *_: ())
     monkeypatch.setattr(reseal, "_submit", submit)
     cli = SimpleNamespace(address=None, out=SimpleNamespace(warn=warnings.append))
     assert reseal.reseal_backups(cli, Signer(OLD.account_id, NEW), [OLD]) == (1, ["full"])

@@ -41,7 +41,7 @@ FILES = {
     "shop/tool.env": "A=1",
     "shop/secrets/token": "canary",
     "common/db.yaml": "services: {db: {image: 'db:1'}}",
-    ".env": "VERSION=1\n",
+    ".env": "VERSION=${TAG}\n",
 }
 
 
@@ -57,14 +57,14 @@ def lay_out(root):
 async def test_up_changes_nothing_from_the_written_files(project, autojump_clock, monkeypatch, tmp_path, place):  # noqa: F811
     async with project({"web": WEB}) as (me, _):
         lay_out(root := tmp_path / "projects")
-        shell = {"FROM_SHELL": "it's", "QUOTED": 'a "b" $c \\n\nd', "UNUSED": "unused"}
+        shell = {"TAG": "1", "FROM_SHELL": "it's", "QUOTED": 'a "b" $c \\n\nd', "UNUSED": "unused"}
         first = await me.call(me.apps.up, root / "shop", environ=shell, yes=True)
         shutil.rmtree(root)
 
         written = await me.call(me.apps.write_files, "shop", None if place == "original" else tmp_path / "other")
         root = root if place == "original" else tmp_path / "other"
         assert written.directory == root / "shop"
-        expected = {name: text.encode() for name, text in FILES.items() if name != ".env"} | {"shop/.env": b"VERSION=1\n"}
+        expected = {name: text.encode() for name, text in FILES.items() if name != ".env"} | {"shop/.env": b"VERSION=${TAG}\n"}
         shell_file = root / "shop" / collection.SHELL_FILE_NAME
         assert {str(path.relative_to(root)): path.read_bytes() for path in written.files if path != shell_file} == expected
         assert [path.stat().st_mode & 0o777 for path in (root / "shop/web.env", shell_file)] == [0o600, 0o600]
@@ -118,6 +118,14 @@ async def test_a_new_account_key_opens_the_files(project, autojump_clock, tmp_pa
         assert me.nodes[0].state.view.apps()[0].releases[-1].project != before
 
 
+async def test_a_draft_of_another_service_does_not_replace_the_working_files(project, autojump_clock, tmp_path):  # noqa: F811
+    async with project({"web": WEB, "db": {"image": "db:1"}}) as (me, compose):
+        me.write({"web": WEB, "db": {"image": "db:draft"}})
+        await compose("up -d web")
+        await me.call(me.apps.write_files, "shop", tmp_path / "out")
+        assert "draft" not in (tmp_path / "out/compose.yaml").read_text()
+
+
 async def test_no_file_is_replaced(project, autojump_clock):  # noqa: F811
     async with project({"web": WEB}) as (me, compose):
         (me.directory / ".env").write_text("A=1")
@@ -145,7 +153,7 @@ async def test_a_piped_file_and_a_chosen_name_are_kept(project, autojump_clock, 
 
 def test_a_listing_has_the_text_of_compose_files_only(tmp_path):
     lay_out(tmp_path)
-    kept = collection.collect_project(load_app(directory=tmp_path / "shop", environ={"QUOTED": "canary"}), [])
+    kept = collection.collect_project(load_app(directory=tmp_path / "shop", environ={"QUOTED": "canary", "TAG": "1"}), [])
     listed = {each.name: each.text for each in listed_files(kept)}
     assert [name for name, text in listed.items() if text] == ["../common/db.yaml", "compose.override.yaml", "compose.yaml"]
     assert ("web.env" in listed, "canary" in str(listed)) == (True, False)
