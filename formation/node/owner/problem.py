@@ -123,10 +123,10 @@ class Problems:
         return [one for one in wrong if not one.is_expected or one.key in begun]
 
     def ongoing(self, account: str = "") -> list[Problem]:
-        """Return what an account is to be told: the problems that have begun, and were present in the latest sample."""
+        """Return what an account, or else anyone, is to be told: what has begun, and was present in the latest sample."""
         present = (one for one in self._episodes.values() if one.seen_s == self._sampled_s and not one.problem.is_past)
         shown = (one for one in present if one.has_begun or not one.problem.is_expected)
-        own = [one for one in shown if one.problem.account in ("", account)]
+        own = [one for one in shown if not account or one.problem.account in ("", account)]
         problems = explained([one.problem for one in own])
         return [problem for one, problem in zip(own, problems, strict=True) if one.has_begun and one.needs_own_message]
 
