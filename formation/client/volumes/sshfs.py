@@ -102,8 +102,11 @@ def _pass_responses(session: GuestSession, process: subprocess.Popen[bytes], los
                 elif frame.kind is Kind.ERROR_DATA:
                     messages = (messages + frame.data)[-CAUSE_LENGTH_MAX:]
             lost.append(messages.decode(errors="replace").strip() or "its SFTP server has ended")
-        except FormationError as exc:
-            lost.append(exc.message)
+        except BrokenPipeError:
+            # sshfs has ended, and its status says why.
+            return
+        except Exception as exc:  # noqa: BLE001 - the caller's thread reports it
+            lost.append(exc.message if isinstance(exc, FormationError) else "the connection to the node was lost")
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:

@@ -197,7 +197,6 @@ async def test_a_fault_after_any_change_loses_nothing_and_can_be_repeated(
                 assert texts(me.directory).keys() == {"compose.yaml", "bound/file"}
                 assert texts(me.directory / "bound") == {"file": "old"}
         assert attempt > 8
-        print("ATTEMPTS", attempt, left)
         assert [texts(mounted(path)) for path in ("/data", "/anonymous", "/bound")] == [{"file": "new"}] * 3
         assert (me.vms, sh("docker ps -a --format '{{.Names}} {{.State}}'")) == ({}, "shop-db-1 running")
         assert texts(in_volume("shop_data.replaced.1")) == texts(me.directory / "bound.replaced.1") == {"file": "old"}
