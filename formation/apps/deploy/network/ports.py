@@ -21,8 +21,7 @@ from formation.core.model.workload.host.relayed_ports import (
     IN_USE,
     NO_ADDRESS,
     NOT_ROUTING,
-    OF_INGRESS,
-    ONLY_FOR_ROOT,
+    PORT_FIXES,
     RelayedPorts,
 )
 from formation.core.spec import VmSpec
@@ -30,11 +29,6 @@ from formation.core.spec.visitors import relayed_ranges
 
 _LOOPBACK = "127.0.0.1"
 _DNS_PORT = 53
-_FIXES = {
-    IN_USE: "stop that process, such as a Docker container, or publish another port",
-    ONLY_FOR_ROOT: "publish a port from 1024 up, or run that node as root",
-    OF_INGRESS: "publish another port, use x-formation.hostname, or remove that node's ingress role",
-}
 _DNS_FIX = "if that is systemd-resolved, bind the port to the machine's LAN address, as in 192.168.1.10:53:53"
 
 
@@ -109,7 +103,7 @@ def _unopened(
             if why and (must_bind or is_relayed or (is_routed and node["is_routing"])):
                 effect = ", so the service cannot start there" if must_bind else ""
                 is_dns = (why, ports.host_port, ports.address) == (IN_USE, _DNS_PORT, "")
-                fix = _DNS_FIX if is_dns else _FIXES.get(why, "change that setting, and restart the node")
+                fix = _DNS_FIX if is_dns else PORT_FIXES.get(why, "change that setting, and restart the node")
                 yield f"{node['name']} cannot open port {ports.host_text}, because {why}{effect}; {fix}"
 
 
