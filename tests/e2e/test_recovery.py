@@ -65,7 +65,7 @@ def test_postgresql_outlives_its_cluster(tmp_path) -> None:
         for node in lost:
             cluster.kill(node)
         wait_for(lambda: "NO QUORUM" in status_of(formation, survivor), what="the quorum is lost")
-        assert "formation cluster recover" in status_of(formation, survivor)
+        assert "formation recover" in status_of(formation, survivor)
         sql(formation, "db", "INSERT INTO t VALUES (3)")
         plan = formation("cluster", "recover", status=2)
         assert "n2, n3" in plan.stdout

@@ -30,10 +30,8 @@ def tolerance_of(voter_count: int, *, offline: Sequence[str], banned: Sequence[s
     if offline or banned:
         text = f"now {_faults(failures_now, byzantine_now)}; with all voters healthy, {text}"
     if spare_count < 0:
-        advice, command = (
-            f"restart {', '.join(offline) or 'the voters'}, or if they are lost for good, found a successor",
-            ("formation cluster recover"),
-        )
+        advice = f"restart {', '.join(offline) or 'the voters'}, or if they are lost for good, recover without them"
+        command = "formation recover"
     elif banned:
         advice, command = f"{banned[0]} is banned: remove or replace it", f"formation voter remove {banned[0]} --dismiss"
     elif offline:

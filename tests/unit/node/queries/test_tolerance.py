@@ -34,7 +34,7 @@ def test_the_largest_committee_gets_no_advice() -> None:
         (6, ["a"], [], (1, 1), "formation voter remove a --dismiss"),
         (6, [], ["b"], (1, 0), "formation voter remove b --dismiss"),
         (7, ["a"], ["b"], (0, 0), "formation voter remove b --dismiss"),
-        (3, ["a", "b"], [], (0, 0), "formation cluster recover"),
+        (3, ["a", "b"], [], (0, 0), "formation recover"),
     ],
 )
 def test_offline_and_banned_voters_use_the_tolerance_up(
