@@ -3,17 +3,26 @@
 import json
 import shutil
 from functools import partialmethod
+from pathlib import Path
+from tempfile import mkdtemp
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
 
+from formation.api.dns import ADD_DOMAIN
 from formation.apps.backups import selection
 from formation.apps.recovery import home
 from formation.cli.vms.stranded_apps import AppRecovery
+from formation.core.crypto.registry_login import AppLogins, Credentials
 from formation.core.errors import ConflictError, HostError
 from formation.core.event import ClaimMade
 from formation.core.model.workload.update_policy import UpdatePolicy
+from formation.net.ingress import service as ingress
+from formation.net.ingress.domains import service as domains
 from formation.node.features.notifications.notifier import Destination
+from formation.node.owner.logins import store_logins, stored_logins
 from tests.sim import test_first_machine as two_machines
 from tests.sim.command_line import CommandLine
 from tests.sim.nodes.app_backups import restore, rows_of
@@ -27,6 +36,8 @@ from tests.unit.node.nodes import USER, Nodes, eventually
 pytestmark = pytest.mark.slow
 deep = pytest.mark.deep("backups")
 URL = "ntfy://inbox.invalid/canary"
+DOMAIN = {"name": "home.example.org", "provider": "desec", "credentials": {"auth_token": "canary"}}
+LOGINS = AppLogins(APP, {"images.invalid/db": Credentials(basic="canary")})
 
 
 def side_app(directory, name, **environment):
@@ -51,6 +62,8 @@ def settings_of(world, cloud):
         "updates": cloud.apps.updates(APP).policy,
         "targets": [(row["name"], row["schedule"], row["drill_every_s"]) for row in cloud.backups.targets.list()],
         "destinations": node.notifier.destinations(USER.account_id),
+        "logins": stored_logins(node.owners, USER.account_id, APP),
+        "domains": node.network.ingress.domains.all(),
         "values": {
             key: value
             for key, value in values.items()
@@ -60,10 +73,19 @@ def settings_of(world, cloud):
     }
 
 
+def accept_domains(directory, monkeypatch):
+    """Simulated nodes have neither a DNS provider nor a directory for their ingress."""
+    monkeypatch.setattr(domains, "find_zone", AsyncMock(return_value=SimpleNamespace(name="example.org")))
+    monkeypatch.setattr(domains, "values_at", AsyncMock(return_value={}))
+    monkeypatch.setattr(domains, "change_records", AsyncMock())
+    monkeypatch.setattr(ingress, "Domains", lambda _, *more: domains.Domains(Path(mkdtemp(dir=directory)), *more))
+
+
 @pytest.fixture
 def lost(tmp_path, monkeypatch):
     """The rows and the settings of a home whose only machine is gone, with its project directories."""
     before = {}
+    accept_domains(tmp_path, monkeypatch)
 
     async def old(world, _, do):
         await claim(world[0])
@@ -76,6 +98,7 @@ def lost(tmp_path, monkeypatch):
             cloud.apps.allow(APP, "192.168.1.20:80")
             cloud.apps.deny(APP, "host")
             cloud.apps.set_updates(APP, UpdatePolicy(mode="notify", wait_days=5))
+            cloud.api.post(ADD_DOMAIN, USER.account_id, body=DOMAIN)
             session = cloud.apps._session(APP)
             session.put("note", b"kept")
             session.submit(ClaimMade(ttl_ms=0), "handle/ann")
@@ -87,6 +110,7 @@ def lost(tmp_path, monkeypatch):
                 cloud.apps.backup(name)
 
         await do(set_up)
+        await store_logins(world[0].owners, USER.account_id, LOGINS)
         before["rows"] = rows_of(world)
         await do(lambda cloud: cloud.apps.backup(APP))
         before["settings"] = await do(lambda cloud: settings_of(world, cloud))
@@ -94,6 +118,7 @@ def lost(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(Nodes, "__init__", partialmethod(Nodes.__init__, first_key=100))
         play(old)
+    assert all(before["settings"].values())
     assert not any(b"canary" in path.read_bytes() for path in (tmp_path / "usb").rglob("*") if path.is_file())
     shutil.rmtree(tmp_path / "projects")
     return before
