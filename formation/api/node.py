@@ -7,6 +7,9 @@ from formation.api import Operation
 from formation.api.backups import ShownDrill
 from formation.api.records import AccountRecordJson, NodeRecordJson, ResourcesJson
 
+# A node that is unreachable for less than this may just be restarting, while its VMs keep running.
+UNKNOWN_AFTER_S = 4.0
+
 
 class Promised(ResourcesJson):
     """Reserved resources."""

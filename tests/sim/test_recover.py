@@ -199,7 +199,6 @@ async def lose_first(world):
     world.checks.fault_count += 1
     world.destroyed.add(0)
     await world.cut_power(0)
-    await trio.sleep(40)
 
 
 async def take_over(world, run, line):
@@ -215,7 +214,7 @@ async def take_over(world, run, line):
     return status, messages
 
 
-def test_one_command_takes_the_cluster_over_with_the_apps_and_the_targets(tmp_path, monkeypatch):
+def test_one_command_right_after_the_loss_takes_the_cluster_over_with_the_apps_and_the_targets(tmp_path, monkeypatch):
     async def script(world, user):
         await user._terminal.run(lambda cloud: (cloud.backups.targets.add("usb", str(tmp_path)), cloud.apps.backup(APP)), 0)
         before = two_machines.rows_of(world)
@@ -249,6 +248,7 @@ def test_an_app_comes_from_the_target_only_if_the_cluster_has_none_of_its_data(t
             await world.boot_machines(1)
             await trio.sleep(1)
         await lose_first(world)
+        await trio.sleep(40)
         await world.client(1).post("/v1/cordon", b'{"cordon": "open"}')
         with monkeypatch.context() as patch:
             patch.setattr(AppRecovery, "_with_copy", refuse)

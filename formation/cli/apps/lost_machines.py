@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import partial
 
-from formation.api.cluster import GET_VOTERS, RECOVER_CLUSTER, RecoveryPlan
-from formation.api.node import GET_STATUS, LIST_NODES, Trouble
+from formation.api.cluster import GET_VOTERS, PING_PEER, RECOVER_CLUSTER, RecoveryPlan
+from formation.api.node import GET_STATUS, LIST_NODES, UNKNOWN_AFTER_S, Trouble
 from formation.apps.recovery.home import Shortfall
 from formation.cli.apps.applying import apps_of
 from formation.cli.cluster import recover as successor
@@ -13,12 +14,15 @@ from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.vms import stranded
 from formation.cli.vms.stranded_apps import AppRecovery
+from formation.client.polling import poll
 from formation.client.stranded import Stranded
-from formation.core.errors import ConflictError, UsageError
+from formation.core.errors import ConflictError, UnavailableError, UsageError
 from formation.core.own_names import own_name
 
 RESTART_TIMEOUT_S = 300.0
 START_TIMEOUT_S = 600.0
+NOTICE_TIMEOUT_S = 90.0
+NOTICE_POLL_S = 1.0
 
 
 class LostMachines:
@@ -26,6 +30,7 @@ class LostMachines:
 
     def __init__(self, cli: Cli) -> None:
         self._cli = cli
+        self._wait_until_losses_are_noticed()
         self._successor = self._plan_successor()
         self._recovery = self._new_recovery()
         self._items = self._recovery.plan(needs_quorum=self._successor is None)
@@ -39,6 +44,24 @@ class LostMachines:
     def uncopied_apps(self) -> set[str]:
         """The apps of which a part cannot continue from the copies in the cluster."""
         return {item.app for item in self._items if item.problem} - {""}
+
+    def _wait_until_losses_are_noticed(self) -> None:
+        """A machine that has lost its power closes no connection, so the node believes in it until a timeout."""
+        api = self._cli.client
+        present = {api.fetch(GET_STATUS)["node"]["id"]}
+        for nodes in poll(partial(api.fetch, LIST_NODES), timeout_s=NOTICE_TIMEOUT_S, interval_s=NOTICE_POLL_S):
+            trusted = {node["node_id"]: node["name"] for node in nodes if node["silent_s"] <= UNKNOWN_AFTER_S}
+            present |= {node_id for node_id in trusted.keys() - present if self._responds(node_id)}
+            if not (doubtful := [name for node_id, name in trusted.items() if node_id not in present]):
+                return
+        self._cli.out.warn(f"{', '.join(doubtful)} is connected, but does not respond; to recover its apps, switch it off")
+
+    def _responds(self, node_id: str) -> bool:
+        try:
+            self._cli.client.post(PING_PEER, node_id, body={})
+        except UnavailableError:
+            return False
+        return True
 
     def _new_recovery(self) -> AppRecovery:
         return AppRecovery(self._cli.client, self._cli.signer(), apps_of(self._cli))

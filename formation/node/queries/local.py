@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from formation.api.node import UNKNOWN_AFTER_S
 from formation.apps.planning.origins import origins_of_app, text_about, text_about_app
 from formation.core.clock import NS_PER_MS, NS_PER_S, Clock
 from formation.core.errors import NotFoundError, UsageError
@@ -20,9 +21,6 @@ from formation.node.queries.liveness import Liveness
 from formation.node.settings import NodeSettings
 from formation.p2p.service import P2pService
 from formation.state.service import Level, StateService
-
-# A holder that is unreachable for less than this may just be restarting, while its VMs keep running.
-UNKNOWN_AFTER_S = 4.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

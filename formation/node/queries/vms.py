@@ -12,6 +12,7 @@ from functools import partial
 
 import msgspec
 
+from formation.api.node import UNKNOWN_AFTER_S
 from formation.api.vms import Service, ShownVm
 from formation.client.vms.containers import with_inherited
 from formation.core.event.pins import Pin
@@ -32,7 +33,7 @@ from formation.node.owner.problem import Problem
 from formation.node.queries.containers import describe_app_vm, inherited_phase
 from formation.node.queries.copies import summarise_copies
 from formation.node.queries.full_disks import full_disks
-from formation.node.queries.local import UNKNOWN_AFTER_S, LocalNode
+from formation.node.queries.local import LocalNode
 from formation.node.queries.standby import missing_standby, sole_image
 from formation.state.service import Level
 from formation.vmm.allocator.reservations import parked_at

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from formation.api.node import Trouble
+from formation.api.node import UNKNOWN_AFTER_S, Trouble
 from formation.core.ids import NodeId
 from formation.core.model.recovered import state_folder
 from formation.core.spec.containers import without_containers
@@ -21,7 +21,7 @@ from formation.node.observability.prometheus import MetricSnapshot, gauge
 from formation.node.owner.problem import MACHINE, Problem
 from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.absences import with_quorum_cause
-from formation.node.queries.local import UNKNOWN_AFTER_S, LocalNode
+from formation.node.queries.local import LocalNode
 from formation.node.queries.storage import blocking_disk, blocking_node
 from formation.node.queries.stranded import RECOVER_COMMAND, home_of, unknown_home_warnings
 from formation.node.submit import IntentSubmitter

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 import trio
 
+from formation.api.node import UNKNOWN_AFTER_S
 from formation.core.event import VmClaimed, VmDesired
 from formation.core.model.workload.reasons import LAPSED_REASON
 from formation.core.spec import PLACEMENT_TTL_MS, Desired
-from formation.node.queries.local import UNKNOWN_AFTER_S
 from formation.node.queries.members import show_node
 from formation.node.queries.tolerance import tolerance_of
 from formation.state.service import Level
