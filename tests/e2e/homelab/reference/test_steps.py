@@ -125,9 +125,7 @@ def test_a_second_machine_runs_the_apps_after_the_first_is_destroyed(home: Home)
     wait_for(lambda: all(map(has_copy, WITH_STATE)), what="cellar has a copy of all state", timeout_s=PATIENCE_S)
     home.destroy_server()
     home.server, home.visitor.server = cellar, cellar.address
-    # Ann plugs in the disk that has the library and the drop folder.
-    for name in ("media", "drop"):
-        cellar.formation("folder", "offer", home.data / name, "--write")
+    # The disk that has the library and the drop folder is now plugged into cellar, which does not offer them yet.
     cellar.formation("recover", "--yes", timeout_s=RECOVERY_TIMEOUT_S)
     home.expect_only(before)
     home.drop_torrent()
