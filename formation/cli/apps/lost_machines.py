@@ -125,11 +125,11 @@ class LostMachines:
         return yes or not unasked or is_confirmed(self._cli, "Continue?", refusal=refusal, declined="The apps stay down.")
 
     def fix_of(self, trouble: Trouble) -> str:
-        """Return the fix of a problem that is left. That of an absent machine would name this command again."""
-        if not (node_id := trouble.get("node_id")):
+        """Return the fix of a problem that is left. That of an absent member would name this command again."""
+        api, node_id = self._cli.client, trouble.get("node_id")
+        name = next((row["name"] for row in api.fetch(LIST_NODES) if row["node_id"] == node_id), None)
+        if name is None:
             return trouble["hint"]
-        api = self._cli.client
-        name = next((row["name"] for row in api.fetch(LIST_NODES) if row["node_id"] == node_id), node_id)
         has_vote = any(seat["node_id"] == node_id for seat in api.fetch(GET_VOTERS)["seats"])
         command = f"formation voter remove {name} --dismiss" if has_vote else f"formation voter dismiss {name}"
         return f"it can still return; if it is gone for good, run {command}"
