@@ -21,7 +21,7 @@ def opening_sentence_count(text: str) -> int:
 
 def unfollowed(scenarios: str) -> list[str]:
     """Return the first line of each block that is for one of the scenarios' machines, but in no section that they follow."""
-    followed = "".join(map(section, re.findall(r'\.follow\("([^"]+)"\)', scenarios)))
+    followed = "".join(map(section, re.findall(r'\.follow\("([^"]+)"[,)]', scenarios)))
     blocks = [block for page in PAGES for block in fences(page.read_text()) if f'"{block.machine}"' in scenarios]
     return [
         block.lines[0] for block in blocks if block.machine and "\n".join((block.machine, *block.lines, "```")) not in followed

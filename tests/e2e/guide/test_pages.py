@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.documents import section
 from tests.e2e.docker.engine import debian_docker, running_engine
 from tests.e2e.guide.outside import Outside
 from tests.e2e.guide.reader import Reader, reading
@@ -65,12 +64,10 @@ def nodes_of_the_app(reader: Reader, *, on: str) -> list[str]:
     return [reader.json(on, f"vm show {vm}")["node"] for vm in VMS]
 
 
-def recover_without_the_ingress(reader: Reader, heading: str) -> str:
-    """Follow a section. The ingress role was in attic's configuration, so the command fails, for the hostname alone."""
-    printed = reader.follow_text(section(f"recover: {heading}").replace("# asks first", "--yes  # fails"))
+def check_only_the_ingress_is_missing(printed: str) -> None:
+    """The ingress role was in attic's configuration, so a recovery fails for the hostname."""
     assert re.findall(r"Warning: guestbook does not respond at \w+://([^/]+)", printed) == ["guestbook.example.org"]
     assert "no known node has the ingress role" in printed
-    return printed
 
 
 def test_one_machine_then_two_and_the_loss_of_both(reader: Reader, outside: Outside) -> None:
@@ -107,13 +104,15 @@ def test_one_machine_then_two_and_the_loss_of_both(reader: Reader, outside: Outs
     reader.follow("add-machines:")
     attic.unplug()
     reader.machines["attic"].cut_power()
-    assert "<li>after the backup</li>" in recover_without_the_ingress(reader, "One of two machines is lost")
+    printed = reader.follow("recover: One of two machines is lost", fails=True)
+    check_only_the_ingress_is_missing(printed)
+    assert "<li>after the backup</li>" in printed
     await_app_on_the_lan(reader, phone)
 
     reader.machines["cellar"].cut_power()
     reader.boot("spare", home.add(f"{LAN}.13"))
     shutil.copy(reader.machines["attic"].home / "formation-key.txt", reader.machines["spare"].home)
-    recover_without_the_ingress(reader, "Your only machine is lost")
+    check_only_the_ingress_is_missing(reader.follow("recover: Your only machine is lost", fails=True))
     await_app_on_the_lan(reader, phone)
 
 
