@@ -21,6 +21,7 @@ from tests.sim.nodes.damaged_store import maybe_damage_store
 from tests.sim.nodes.early_start import SHORT_BLOCK_S, check_completion, start_early
 from tests.sim.nodes.faults import Faults
 from tests.sim.nodes.first_machine import maybe_lose_first
+from tests.sim.nodes.kept_projects import hide_directory
 from tests.sim.nodes.lost_volumes import lose_volume
 from tests.sim.nodes.memory_hog import maybe_hog_memory
 from tests.sim.nodes.pinned import maybe_cut_off_pinned
@@ -107,6 +108,7 @@ async def _run(plan, mutation, directory, play):
     with simulated_system(on_log) as patch:
         patch.setattr(sync, "INTERVAL_S", sync.INTERVAL_S * plan.sync_slowdown)
         patch.setattr(routed, "bound_ports", lambda *_, **__: set())
+        hide_directory(patch, directory)
         # `on_log` sees every fault, and tells the injected ones from the others.
         patch.setattr(supervision, "LOG_INTERVAL_S", 0)
         patch.delenv(supervision.FAULT_FILE_VARIABLE, raising=False)
