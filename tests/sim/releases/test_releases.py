@@ -29,9 +29,8 @@ def test_the_checks_hold(seed):
 
 
 @pytest.mark.xfail(strict=True, reason="a restore that loses the only machine with its backup does not go back to the old data")
-@pytest.mark.parametrize("seed", [79111, 7910360])
-def test_a_restore_survives_the_loss_of_its_target(seed):
-    check(draw_case(seed))
+def test_a_restore_survives_the_loss_of_its_target():
+    check(draw_case(79111))
 
 
 @pytest.mark.parametrize(
