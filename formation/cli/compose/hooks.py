@@ -39,7 +39,7 @@ def check_stop_hooks(project: Project, services: list[str], *, outcome: str, nee
     failures = []
     for vm in project.vms(services) if services else ():
         try:
-            failure = _last_failure(project, vm["vm_id"])
+            failure = _last_failure(_log_lines(project, vm["vm_id"]))
         except FormationError as exc:
             failure = f"cannot tell whether a pre_stop hook has failed: {exc.message}" if needs_log else ""
         if failure:
@@ -48,15 +48,19 @@ def check_stop_hooks(project: Project, services: list[str], *, outcome: str, nee
         raise FormationError("; ".join([*failures, outcome]), hint=f"formation compose logs {' '.join(services)}")
 
 
-def _last_failure(project: Project, vm_id: str) -> str:
+def _log_lines(project: Project, vm_id: str) -> list[str]:
     """Read as much of a log as its node has, because a service may print much as it stops."""
     from formation.client.vms.log_lines import TAIL_COUNT_MAX
 
     session, query = project.session, {"tail": str(TAIL_COUNT_MAX)}
     permit = session.permit("vm.attach", vm_id)
     log = b"".join(session.api.stream(f"/v1/vms/{vm_id}/logs", query, permit=permit, timeout_s=_LOG_TIMEOUT_S))
+    return log.decode(errors="replace").splitlines()
+
+
+def _last_failure(lines: list[str]) -> str:
     failure = ""
-    for line in log.decode(errors="replace").splitlines():
+    for line in lines:
         if line == _SHUTDOWN:
             failure = ""
         elif found := _FAILURE.fullmatch(line):

@@ -53,7 +53,7 @@ async def test_a_log_that_cannot_be_read_keeps_the_data_once_and_fails_no_stop(p
     def refuse(*_):
         raise UnavailableError("its node is unreachable")
 
-    monkeypatch.setattr(hooks, "_last_failure", refuse)
+    monkeypatch.setattr(hooks, "_log_lines", refuse)
     async with project({"db": DB}) as (me, compose):
         await compose("restart")
         await compose("down -v", 1)
