@@ -139,6 +139,8 @@ def test_a_placement_and_a_drain_have_the_owners_names(monkeypatch):
     async def story(world, run):
         await run("up")
         await run("down")
+        # The node releases the volumes after the command has returned.
+        await trio.sleep(2)
         assert "the volume of ./templates" in await run("drain")
         listed = json.loads(await run("volume list -o json", is_raw=True))
         volume = next(each["name"] for each in listed if "templat" in each["name"])
