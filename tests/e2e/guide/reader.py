@@ -153,6 +153,10 @@ class Reader:
         return printed
 
     def _typed(self, line: str, machine: str) -> list[str]:
+        if found := re.match(r"formation recover .*--key (\S+)", line):
+            # Without systemd, the command cannot start the node, and says to do that first.
+            lines = (f"formation init --key {found[1]}", "formation node install", line.replace(f"--key {found[1]}", ""))
+            return [typed for each in lines for typed in self._typed(each, machine)]
         for pattern, replacement in _TYPED_AS.items():
             line = re.sub(pattern, replacement, line)
         line = line.replace("TOKEN", self._token)
