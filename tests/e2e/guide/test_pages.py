@@ -112,7 +112,7 @@ def test_one_machine_then_two_and_the_loss_of_both(reader: Reader, outside: Outs
     reader.machines["cellar"].cut_power()
     reader.boot("spare", home.add(f"{LAN}.13"))
     shutil.copy(reader.machines["attic"].home / "formation-key.txt", reader.machines["spare"].home)
-    check_only_the_ingress_is_missing(reader.follow("recover: Your only machine is lost", fails=True))
+    reader.follow("recover: Your only machine is lost")
     await_app_on_the_lan(reader, phone)
 
 
