@@ -87,16 +87,6 @@ def test_a_new_version_gets_its_network_and_other_services_keep_their_processes(
     updated.check()
 
 
-@pytest.fixture
-def single_writer(home: Home) -> Iterator[None]:
-    """Fossil writes in the background after each start, and then refuses a save whose transaction has only read so far."""
-    setting = ("vm", "exec", "wiki-fossil", "--", "env", "HOME=/tmp", "fossil", "settings", "-R", "/config/wiki.fossil")
-    home.server.formation(*setting, "backoffice-disable", "1")
-    yield
-    home.server.formation(*setting, "backoffice-disable", "0")
-
-
-@pytest.mark.usefixtures("single_writer")
 def test_twenty_good_updates_fail_no_request_and_leave_no_data_behind(updated: Home) -> None:
     writer, sizes_bytes = updated.writers["wiki"], []
     failure_count = len(writer.failures)
