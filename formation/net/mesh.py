@@ -36,7 +36,7 @@ from formation.net.config.acl import Networks
 from formation.net.config.deleted_vms import DeletedVms
 from formation.net.config.external_peers import Devices, record_of_device
 from formation.net.config.fabric import Fabric
-from formation.net.config.firewall import Grant, local_taps, tap_of
+from formation.net.config.firewall import Grant, held_addresses, local_taps, tap_of
 from formation.net.config.ipam import name_server_address, node_address, vm_address_text, vm_prefix
 from formation.net.config.plan import MTU, SILENT_MS, derive, plan, recorded_address_of, tunnel_endpoint_of, tunnel_of
 from formation.net.config.visitor_rules import Visits
@@ -124,6 +124,8 @@ class MeshService:
         """Returns the routed ports to open."""
         self.visits: Callable[[], Visits] = Visits
         self.gates: Callable[[], Gates] = dict
+        self.on_held: Callable[[frozenset[str]], None] = lambda _: None
+        """Called after each reconciliation, with the addresses for which the firewall holds new connections."""
         self._deleted = DeletedVms()
         self._secret = b""
         """The key that the WireGuard device currently uses."""
@@ -453,6 +455,7 @@ class MeshService:
         if changes:
             log.debug("mesh.changes", changes=[type(change).__name__ for change in changes])
             await fabric.apply(changes)
+        self.on_held(held_addresses(wanted.policy))
 
     def _joined(self) -> Mapping[str, bytes]:
         if self.devices is None or self.end is None:

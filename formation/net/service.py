@@ -298,6 +298,11 @@ class NetService:
         await record(kept | {container_id: wanted}, ())
         self._adjust_forwarder()
 
+    def is_gated(self, vm_id: str) -> bool:
+        """Return whether a VM keeps its ports while it is down, so that clients wait for its app's gate."""
+        machine = self.scopes.names.machine(vm_id)
+        return machine is not None and machine.is_gated
+
     def _is_served(self, lease: NicLease) -> bool:
         """Return False for a container whose ports are closed. Its tap is up as long as its app VM is."""
         app_vm = self._leases.get(lease.app_vm_id)

@@ -9,6 +9,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.event.workflows import WorkflowEnded, WorkflowSaved, WorkflowStarted
 from formation.core.model.workload.workflow import Scope, update_name
 from formation.net.host.resolver import machine_resolvers
+from formation.net.ingress.balancer import HOLD_S
 from formation.net.linux.namespace import open_socket
 from tests.e2e.conftest import hypervisors_of, wait_for
 from tests.e2e.lab_cluster import START_TIMEOUT_S
@@ -49,7 +51,8 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="creates network namespaces"),
 ]
 
-MAIL_PORT, TUNNEL_PORT = 25, 7844
+MAIL_PORT, TUNNEL_PORT, BOUND_PORT = 25, 7844, 8093
+CLIENT_COUNT_MAX = 12
 # It also has an HTTP server that binds to its hostname, and an echo server.
 WEB = 'mkdir -p /www; echo hi >/www/index.html; httpd -h /www -p "$$(hostname -i):8000"; nc -ll -p 7 -e cat & exec /server'
 ATTEMPTS = {
@@ -60,6 +63,7 @@ ATTEMPTS = {
     "ping": f"ping -c 1 -W 1 {CLIENT}",
 }
 EVERYTHING = set(ATTEMPTS)
+UPDATE = {"name": update_name("shop"), "workflow_id": "1"}
 
 
 class World:
@@ -140,6 +144,13 @@ class World:
     def probe(self, vm: str, port: int, **options) -> HttpAnswer:
         return probe_http(self.session, self.shop.record(vm)["vm_id"], port, **options)
 
+    def start_update(self) -> AppSession:
+        """Return the runner of an update that no node claims."""
+        session, key = self.session, KeyPair.generate()
+        unclaimable = {"kind": "update", "request": b"", "scope": Scope(), "nodes": (), "admits_own_nodes": False}
+        session.submit(WorkflowStarted(**UPDATE, **unclaimable, app="shop", key=key.public_key), session.owner)
+        return AppSession(session.api, lambda: Signer(session.owner, key), "shop")
+
     def restart_node(self, meanwhile: Callable[[], None] = lambda: None) -> None:
         network = self.shop.cluster.network
         network.kill(network.nodes[0])
@@ -153,7 +164,7 @@ class World:
 
 @contextmanager
 def built_world(directory: Path, user: str, mesh: str, vm: str) -> Iterator[World]:
-    settings = (f"vm_reach = {json.dumps([LAN_CLIENT, FIRST])}",)
+    settings = (f"vm_reach = {json.dumps([LAN_CLIENT, FIRST])}", 'route_ports = "on"')
     with (
         built_shop(directory, mesh=mesh, node_count=1, is_rootless=user == "rootless", settings=settings) as shop,
         ExitStack() as stack,
@@ -203,10 +214,7 @@ def test_a_closed_gate_lets_nothing_in_or_out(tmp_path: Path, user: str, mesh: s
         web = shop.record("shop-web")
         if has_mesh:
             shop.formation("vm", "create", "echo", "other", "--no-publish", "--network", web["spec"]["networks"][0])
-        key, update = KeyPair.generate(), {"name": update_name("shop"), "workflow_id": "1"}
-        runner = AppSession(session.api, lambda: Signer(session.owner, key), "shop")
-        unclaimable = {"kind": "update", "request": b"", "scope": Scope(), "nodes": (), "admits_own_nodes": False}
-        session.submit(WorkflowStarted(**update, **unclaimable, app="shop", key=key.public_key), session.owner)
+        runner = world.start_update()
 
         def through_ingress() -> bool:
             visitor = world.connect(world.client, FIRST, 80)
@@ -219,7 +227,9 @@ def test_a_closed_gate_lets_nothing_in_or_out(tmp_path: Path, user: str, mesh: s
         def ways_in() -> list[bool]:
             ways = [bool(ask(world.client, FIRST, kind)) for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM)]
             ways += [through_ingress()] if has_ingress else []
-            return ways + [world.reaches("other", target) for target in ("web", web["mesh_address"]) if has_mesh]
+            # The node accepts a connection in the service's place.
+            echo = "(echo x; sleep 2) | timeout 4 nc {} 7"
+            return ways + [shop.sh("other", echo.format(each)) == "x" for each in ("web", web["mesh_address"]) if has_mesh]
 
         def expect_no_answer() -> None:
             assert not ask(world.client, FIRST)
@@ -236,7 +246,7 @@ def test_a_closed_gate_lets_nothing_in_or_out(tmp_path: Path, user: str, mesh: s
         vm_id = web["spec"].get("runs_in_id", web["vm_id"])
         processes = hypervisors_of(vm_id)
 
-        runner.submit(WorkflowSaved(**update, is_changing=True, allows_egress=True), session.owner)
+        runner.submit(WorkflowSaved(**UPDATE, is_changing=True, allows_egress=True), session.owner)
         await_closed_gate(runner)
         assert not any(map(echoes, inbound))
         assert not any(ways_in())
@@ -244,7 +254,7 @@ def test_a_closed_gate_lets_nothing_in_or_out(tmp_path: Path, user: str, mesh: s
         assert world.reached_by("shop-web") == EVERYTHING
         assert not has_mesh or world.reaches("shop-web", "other")
 
-        runner.submit(WorkflowSaved(**update, allows_egress=False), session.owner)
+        runner.submit(WorkflowSaved(**UPDATE, allows_egress=False), session.owner)
         await_closed_gate(runner)
         assert not echoes(outbound)
         assert world.reached_by("shop-web") <= {"dns", "ping"}
@@ -267,12 +277,70 @@ def test_a_closed_gate_lets_nothing_in_or_out(tmp_path: Path, user: str, mesh: s
         assert world.probe("shop-web", 8000).status == 200
         assert not any(ways_in())
 
-        session.submit(WorkflowEnded(**update), session.owner)
+        session.submit(WorkflowEnded(**UPDATE), session.owner)
         wait_for(lambda: all(ways_in()), what="the gate opens by itself")
         await_open_gate(session)
         expect_served(world.client, FIRST, seen=CLIENT)
         assert echoes(world.connect(world.host, "127.0.0.1", LOCAL_PORT), timeout_s=30)
         assert world.reached_by("shop-web") == EVERYTHING
+
+
+@pytest.mark.parametrize("user", ["root", "rootless"])
+def test_no_path_refuses_a_client_while_a_service_is_down_behind_its_gate(tmp_path: Path, user: str) -> None:
+    with built_world(tmp_path, user, "auto", "shared") as world, ThreadPoolExecutor(CLIENT_COUNT_MAX) as pool:
+        shop, session = world.shop, world.session
+        # This claims the node, which then forwards its owner's ports.
+        shop.formation("notify", "list")
+        shop.services["web"]["ports"].append(f"{FIRST}:{BOUND_PORT}:80")
+        ways = {
+            "published": (lambda: shop.fetch(FIRST, TCP_PORT), CLIENT),
+            "bound to an address": (lambda: shop.fetch(FIRST, BOUND_PORT), CLIENT),
+        }
+        if user == "root":
+            shop.services["web"]["x-formation"] = {"hostname": "shop.example", "port": 8000}
+            ways["ingress"] = (lambda: shop.fetch(FIRST, 80, "GET / HTTP/1.0\r\nHost: shop.example\r\n\r\n"), "hi")
+        shop.up()
+        shop.formation(
+            "vm", "create", "echo", "other", "--no-publish", "--network", shop.record("shop-web")["spec"]["networks"][0]
+        )
+        # Like Caddy, it gives up if the connection is not accepted within 3 s.
+        by_mesh = "nc -w 3 web 80 -e sh -c 'cat >&2'"
+        ways["mesh"] = (lambda: shop.sh("other", by_mesh), shop.sh("other", by_mesh))
+        assert ways["mesh"][1].startswith(("10.", "::ffff:10.", "fd"))
+        for name, (request, expected) in ways.items():
+            wait_for(lambda request=request, expected=expected: request() == expected, what=f"the app answers: {name}")
+
+        def send_all(moment: str) -> list:
+            return [(f"{name}, {moment}", pool.submit(request), expected) for name, (request, expected) in ways.items()]
+
+        runner = world.start_update()
+        runner.submit(WorkflowSaved(**UPDATE, is_changing=True), session.owner)
+        await_closed_gate(runner)
+        sent = send_all("before the stop")
+        shop.formation("vm", "stop", "shop-web")
+        time.sleep(2)
+        sent += send_all("while it is down")
+        time.sleep(HOLD_S + 2)
+        shop.formation("vm", "start", "shop-web")
+        sent += send_all("after the start")
+        wait_for(lambda: shop.sh("shop-db", "nc -w 3 web 8000 -e true") == "", what="the service listens again")
+        early = [(name, response.exception() or response.result()) for name, response, _ in sent if response.done()]
+
+        session.submit(WorkflowEnded(**UPDATE), session.owner)
+        assert not early, "\n".join(map(repr, early))
+        assert [(name, response.result()) for name, response, _ in sent] == [(name, expected) for name, _, expected in sent]
+
+
+@pytest.mark.xfail(strict=True, raises=TimeoutError, reason="a published port drops the SYN, and Caddy waits only 3 s")
+def test_a_proxy_on_the_host_is_accepted_behind_a_gate(tmp_path: Path) -> None:
+    with built_world(tmp_path, "root", "auto", "shared") as world:
+        world.shop.up()
+        runner = world.start_update()
+        runner.submit(WorkflowSaved(**UPDATE, is_changing=True), world.session.owner)
+        await_closed_gate(runner)
+        with open_socket(world.host, socket.AF_INET, socket.SOCK_STREAM) as proxy:
+            proxy.settimeout(3)
+            assert proxy.connect(("127.0.0.1", LOCAL_PORT)) is None
 
 
 @pytest.mark.parametrize(("user", "mesh", "vm"), [("root", "auto", "shared"), ("rootless", "off", "shared")])

@@ -96,3 +96,27 @@ def test_a_gate_holds_new_connections_while_the_guest_ends_the_present_ones():
         await do(end)
 
     play(story)
+
+
+def test_a_service_that_stops_behind_its_gate_keeps_its_port_until_the_gate_opens():
+    async def story(world, user, do):
+        user._services["db"]["ports"] = ["5432:5432"]
+        assert await user.up()
+        (vm,) = (each for each in world[0].state.view.vms() if each.spec.publish)
+        nets = [world[index].vmm.context.net for index in (0, 1)]
+
+        def ports():
+            machines = [net.scopes.names.machine(vm.vm_id) for net in nets]
+            return {(each.is_gated, port.host_port) for each in machines for port in each.reach.ports}
+
+        assert ports() == {(False, 5432)}
+        await do(close)
+        await do(confirm)
+        await do(lambda cloud: cloud.vms.get(vm.vm_id).stop())
+        await eventually(lambda: not world.processes("db"))
+        await trio.sleep(5)
+        assert ports() == {(True, 5432)}
+        await do(end)
+        await eventually(lambda: not ports())
+
+    play(story, node_count=2, is_deployed=False)

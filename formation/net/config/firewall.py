@@ -6,8 +6,9 @@ answers only pings, and DNS for its own VMs and devices; (4) traffic is forwarde
 (5) a node's address reaches only the TCP ports that are published for ingress, and so does a process without capabilities in
 the namespace, except that an owner's nodes reach the routed ports of its apps and its private claims; (6) IPv4 and IPv6 have
 separate sets and chains, which are generated from one text. The addresses of an app VM include those of its containers.
-(7) An app's closed gate overrides everything that would let a packet cross the app's boundary. (8) The node's own process
-reaches any port of its guests on behalf of a visitor; see `visitors`. (9) The devices of the node's owners reach its ingress.
+(7) An app's closed gate overrides everything that would let a packet cross the app's boundary; see also `held_connections`.
+(8) The node's own process reaches any port of its guests on behalf of a visitor; see `visitors`. (9) The devices of the node's
+owners reach its ingress.
 
 Each packet is marked with the number of its sender's group. If two groups are fully open to each other, as within a network,
 the mark and destination are in the set `whole`. Otherwise a packet passes if its sender may reach the port, or if it is a
@@ -42,6 +43,12 @@ TAP_PREFIX = "vm"
 _INTERFACE_NAME_LENGTH_MAX = 15
 TRUSTED_MARK = 0x7FFF_FFFF
 """Packets with this mark bypass the policy. Setting it needs a capability in the namespace, and arriving packets lose it."""
+HELD_MARK = TRUSTED_MARK - 1
+"""A VM's or a device's SYN for an app behind a gate."""
+DIVERTED_MARK = TRUSTED_MARK - 2
+"""A packet of a held connection, which the node receives in place of its destination."""
+RELAYED_MARK = TRUSTED_MARK - 3
+"""A packet that the node sends in place of either end of such a connection."""
 # Group numbers start at 1, because 0 marks senders that are in no group, and end below the marks that have other uses.
 _NUMBER_COUNT = 0x7FFF_0000
 # UDP between networks: the reply timeout (as in conntrack), the flows tracked per node, and new flows per second per VM. One VM
@@ -209,6 +216,11 @@ def make_boundary_policy(vms: Collection[VmRecord], *, here: Collection[str], ga
     return frozenset(elements)
 
 
+def held_addresses(policy: Policy) -> frozenset[str]:
+    """Return the addresses for which a policy holds new connections."""
+    return frozenset(key for name, key, _ in policy if name == _set("held", key))
+
+
 def _set(name: str, address: str) -> str:
     """Return the name of a set for the family of an address."""
     return name + (_IPV6 if ":" in address else _IPV4).suffix
@@ -339,6 +351,7 @@ table inet {TABLE} {{
   chain on_input {{
     type filter hook input priority filter; policy drop
     meta mark {TRUSTED_MARK} accept
+    meta mark {DIVERTED_MARK} {by_family("diverted")}
     iifname "lo" accept
     icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept
     iifname "{TAP_PREFIX}*" meta l4proto {{ tcp, udp }} th dport {DNS_PORT} accept
@@ -348,6 +361,7 @@ table inet {TABLE} {{
     type filter hook output priority filter; policy drop
     tcp flags & syn == syn jump clamp
     meta mark {TRUSTED_MARK} accept
+    meta mark {RELAYED_MARK} {by_family("relayed_on")}
     # Sending ICMP, or from the DNS port, needs a capability.
     meta l4proto {{ icmp, icmpv6 }} accept
     meta l4proto {{ tcp, udp }} th sport {DNS_PORT} accept
@@ -412,6 +426,22 @@ def _write_family(family: _Family, *, tunnel: str) -> str:
   }}
   chain arriving{v} {{
     meta mark set {saddr} map @groups{v}
+    {daddr} @held{v} tcp flags & (syn | ack) == syn goto hold{v}
+  }}
+  chain hold{v} {{
+    meta mark != 0 {daddr} . {saddr} != @inside{v} meta mark set {HELD_MARK}
+  }}
+  chain diverted{v} {{
+    {saddr} @gated{v} jump from_gated{v}
+    meta mark set 0
+    meta mark set {saddr} map @groups{v}
+    goto through{v}
+  }}
+  chain relayed_on{v} {{
+    tcp flags & rst == rst accept
+    {daddr} @held{v} tcp flags & (syn | ack) == syn drop
+    {daddr} @gated{v} jump to_gated{v}
+    accept
   }}
   chain through{v} {{
     iifname "{tunnel}" oifname "{tunnel}" {saddr} != @laptops{v} {daddr} != @laptops{v} drop

@@ -17,6 +17,7 @@ OWNER is the account's handle or its `key_label`, and NODE may also be a node id
 4. Public addresses with published ports (`reach_of`) and mesh addresses (`on_mesh`) have separate names, because a client
    that combined one's address with the other's port would reach the wrong service.
 5. While a stand-in is live, every name that leads to the VM or service that it stands in for also leads to it.
+6. A VM that stops behind its app's gate keeps its address and ports until the gate opens, so that its clients can wait.
 """
 
 from __future__ import annotations
@@ -80,6 +81,9 @@ class MachineAddress:
         return [address for address in (self.address, self.ipv4) if address is not None]
 
 
+_UNREACHED = MachineAddress()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Machine:
     """A VM or node that a name resolves to."""
@@ -100,6 +104,8 @@ class Machine:
     created_ms: int = 0
     may_sleep: bool = False
     """Whether the VM sleeps, or is set to when it is idle."""
+    is_gated: bool = False
+    """Whether its clients are to wait, because it has run since its app's gate closed."""
     reach: MachineAddress
     is_on_mesh: bool = False
     """For a node, whether its VMs are on the mesh. For a VM, whether this entry is its mesh view."""
@@ -240,11 +246,14 @@ class Names:
 
     # --- updates ---
 
-    def put_vm(self, vm_id: str, vm: VmRecord | None) -> None:
+    def put_vm(self, vm_id: str, vm: VmRecord | None, *, is_gated: bool = False) -> None:
         """Update a VM; None removes it."""
         if vm is None or not _is_label(vm.spec.name):
             self._put(vm_id, None)
             return
+        reach, before = reach_of(vm), self._machines.get(vm_id)
+        if is_gated and reach == _UNREACHED and before is not None:
+            reach = replace(before.reach, is_well=False)
         machine = Machine(
             identity=vm_id,
             name=vm.spec.name,
@@ -257,7 +266,8 @@ class Names:
             networks=vm.spec.networks,
             created_ms=vm.created_ms,
             may_sleep=vm.spec.sleep_after_s > 0 or vm.status.is_asleep,
-            reach=reach_of(vm),
+            is_gated=is_gated and reach != _UNREACHED,
+            reach=reach,
         )
         self._put(vm_id, machine)
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from formation.core.event import RecordKind, Topic
 from formation.core.ids import NodeId, is_vm_id
+from formation.core.model.workload.gate import Gate, Gates, gate_of, gates_of
+from formation.core.spec import VmRecord
 from formation.net.dns.index import Names
 from formation.state.service import ChangeFilter, Gap, Level, StateService
 from formation.supervision import TaskStatus
@@ -25,6 +27,7 @@ class NamesFeed:
     def __init__(self, names: Names, state: StateService) -> None:
         self._names = names
         self._state = state
+        self._gates: Gates = {}
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
         """Follow changes until cancelled. Reports started after the initial load."""
@@ -32,7 +35,7 @@ class NamesFeed:
         self._take_all()
         task_status.started(None)
         async for change in self._state.changes(since=position, wanted=_WANTED):
-            if isinstance(change, Gap):
+            if isinstance(change, Gap) or self._gates != gates_of(self._state.view.workflows()):
                 self._take_all()
             elif not change.void:
                 self._take(change.record, change.object_id)
@@ -51,13 +54,17 @@ class NamesFeed:
             vm_id = key if space == _PLACEMENT else object_id
             if is_vm_id(vm_id):
                 for each in self._state.view.with_containers((vm_id,)):
-                    self._names.put_vm(each, self._state.view.vm(each))
+                    self._put_vm(each, self._state.view.vm(each))
+
+    def _put_vm(self, vm_id: str, vm: VmRecord | None) -> None:
+        self._names.put_vm(vm_id, vm, is_gated=vm is not None and gate_of(vm, self._gates) is not Gate.OPEN)
 
     def _take_all(self) -> None:
         view, names = self._state.view, self._names
+        self._gates = gates_of(view.workflows())
         gone = set(names.known())
         for vm in view.vms():
-            names.put_vm(vm.vm_id, vm)
+            self._put_vm(vm.vm_id, vm)
             gone.discard(vm.vm_id)
         for node in view.nodes():
             names.put_node(node.node_id, node)

@@ -72,12 +72,14 @@ _SETTINGS = {
             "ipv6/conf/{}/accept_redirects",
             *("ipv4/conf/{}/accept_redirects", "ipv4/conf/{}/send_redirects", "ipv4/conf/{}/accept_source_route"),
             *("ipv4/conf/{}/rp_filter", "ipv4/conf/{}/proxy_arp", "ipv4/conf/{}/arp_ignore", "ipv4/conf/{}/arp_filter"),
+            # wg-quick sets this on the host. A tap's reverse path filter would then follow the firewall's marks.
+            "ipv4/conf/{}/src_valid_mark",
         )
     },
 }
 # ARP bypasses the firewall. A tap answers only for the gateway, and only to its VM's address, so that a guest cannot fill the
 # neighbour table, which all namespaces share. Its own requests always name the gateway.
-_TAP_SETTINGS = {"rp_filter": "1", "arp_ignore": "1", "arp_announce": "2"}
+_TAP_SETTINGS = {"rp_filter": "1", "arp_ignore": "1", "arp_announce": "2", "src_valid_mark": "0"}
 
 
 async def choose_tunnels(program: WireGuardGo, kernel: WireGuardKernel) -> WireGuard:

@@ -10,14 +10,12 @@ Sources: Linux, net/ipv4/netfilter/nf_dup_ipv4.c and include/uapi/linux/{netfilt
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
-import socket
 import struct
 import sys
 from collections.abc import Collection
 from dataclasses import dataclass
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from itertools import islice
 from pathlib import Path
 
@@ -57,16 +55,13 @@ _ROUTE_TABLE = 200
 _MESH_SETTINGS = {
     f"ipv4/conf/{UPLINK}/rp_filter": "0",
     f"ipv4/conf/{UPLINK}/forwarding": "1",
-    # Inherited from the host, where wg-quick sets it. A tap's reverse path filter would then follow `ROUTE_MARK`.
-    "ipv4/conf/all/src_valid_mark": "0",
     # The guest validates checksums and sequence numbers itself.
     "netfilter/nf_conntrack_checksum": "0",
     "netfilter/nf_conntrack_tcp_be_liberal": "1",
     # With the default of 120 s, 2,000 short connections per second would fill the table.
     "netfilter/nf_conntrack_tcp_timeout_time_wait": "10",
 }
-_NEW_LINK, _NEW_ROUTE, _NEW_RULE = 16, 24, 32
-_CREATE, _EXCLUSIVE = 0x400, 0x200
+_NEW_LINK, _CREATE = 16, 0x400
 _NO_ARP = 0x80
 _NETFILTER = 12
 # NFNL_SUBSYS_NFTABLES with NFT_MSG_GETCHAIN, NFT_MSG_GETRULE and NFT_MSG_GETGEN.
@@ -130,8 +125,7 @@ class KernelPorts:
         firewall = await read_host_firewall()
         check_host_firewall(firewall)
         if await self._write(self._namespace, MESH_TABLE, write_mesh_rules(wanted)):
-            taps = {f"ipv4/conf/{guest.tap}/src_valid_mark": "0" for guest in wanted.guests}
-            for name, value in (_MESH_SETTINGS | taps).items():
+            for name, value in _MESH_SETTINGS.items():
                 write_setting(self._namespace, f"/proc/sys/net/{name}", value)
         await self._widen_taps(wanted)
         ports = {port.host_port for guest in wanted.guests for port in guest.ports if port.transport == "tcp"}
@@ -193,13 +187,9 @@ class KernelPorts:
                 raise HostError(f"interface {self._link} no longer exists", hint="the node recreates it automatically")
             await inside.raise_link(inner.index, mtu=_MTU)
             # IPv4 is routed by mark, because a client's address may lie in the mesh's range.
-            for family, table in ((socket.AF_INET, _ROUTE_TABLE), (socket.AF_INET6, 254)):
-                route = _route_header(family, table) + attribute(4, _number(inner.index))
-                await inside.request(_NEW_ROUTE, route, flags=_CREATE, what="add a route", passes=errno.EEXIST)
-            # FRA_PRIORITY and FRA_FWMARK.
-            rule = _route_header(socket.AF_INET, _ROUTE_TABLE, protocol=0)
-            rule += attribute(6, _number(_ROUTE_TABLE)) + attribute(10, _number(ROUTE_MARK))
-            await inside.request(_NEW_RULE, rule, flags=_CREATE | _EXCLUSIVE, what="add a rule", passes=errno.EEXIST)
+            await inside.add_route(inner.index, IPv4Network("0.0.0.0/0"), table=_ROUTE_TABLE)
+            await inside.add_rule(4, mark=ROUTE_MARK, table=_ROUTE_TABLE)
+            await inside.add_route(inner.index, IPv6Network("::/0"))
             await host.raise_link(outer.index, mtu=_MTU)
 
 
@@ -271,11 +261,6 @@ async def _dump(namespace: Path | None, kind: int, selector: bytes = b"", *, fam
 def _link_message(name: str) -> bytes:
     """Encode struct ifinfomsg with IFLA_IFNAME and IFLA_ADDRESS."""
     return struct.pack("=BxHiII", 0, 0, 0, _NO_ARP, _NO_ARP) + attribute(3, _text(name)) + attribute(1, _MAC)
-
-
-def _route_header(family: int, table: int, *, protocol: int = 3) -> bytes:
-    """Encode struct rtmsg for a default route, or the equally shaped struct fib_rule_hdr for a table lookup."""
-    return struct.pack("=8BI", family, 0, 0, 0, table, protocol, 0, 1, 0)
 
 
 def _number(value: int) -> bytes:

@@ -1,7 +1,8 @@
 """Chooses the backend of a connection that the node process relays, and tries the others before it reads any data.
 
 Rules: (1) unhealthy backends are used only if there is no healthy one; (2) a backend that failed is tried last for a while;
-(3) a connection is held for `HOLD_S` if no backend accepts it, which covers the switchover of a live migration.
+(3) a connection is held for `HOLD_S` if no backend accepts it, which covers the switchover of a live migration. The
+time behind an app's gate does not count.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import structlog
 import trio
 
 from formation.core.errors import FormationError
+from formation.core.model.workload.gate import HOLD_S_MAX
 from formation.net.ingress.control import Backend
 from formation.net.ingress.tunnel import join
 from formation.p2p.transport import ByteStream
@@ -94,12 +96,15 @@ class Balancer:
 
     async def relay(self, connection: trio.SocketStream, backends: Callable[[], Sequence[Backend]], connect: Connect) -> bool:
         """Relay a connection until it ends, or return False if none of the current backends accepts it."""
-        until_s = trio.current_time() + HOLD_S
+        began_s = trio.current_time()
+        until_s = began_s + HOLD_S
         while candidates := self.candidates(backends()):
             for backend in candidates:
                 # The backends may have changed during the previous attempt.
-                if backend in backends() and await self._forward(connection, backend, connect):
+                if not backend.is_gated and backend in backends() and await self._forward(connection, backend, connect):
                     return True
+            if any(backend.is_gated for backend in backends()):
+                until_s = min(trio.current_time() + HOLD_S, began_s + HOLD_S_MAX)
             # Held connections must not keep those for other backends waiting.
             if trio.current_time() >= until_s or self._connections.value < self._count_max // 2:
                 break

@@ -28,6 +28,8 @@ class Backend(msgspec.Struct, array_like=True, frozen=True):
     """Whether a probe could wake the guest."""
     ownership: Ownership | None = None
     """For a private route, the proof that this node belongs to the guest's owner, which the guest's node requires."""
+    is_gated: bool = False
+    """Whether connections are to wait until its app's gate opens."""
 
 
 class Route(msgspec.Struct, array_like=True, frozen=True):

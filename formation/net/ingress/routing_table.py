@@ -119,7 +119,8 @@ def put_route(
     def backends(port: int) -> tuple[Backend, ...]:
         found = _backends(names, each.machines, port, node_id=node_id, place_of=place_of) if port else ()
         chosen = sorted(found, key=lambda backend: not backend.is_well)[:BACKEND_COUNT_MAX]
-        return tuple(msgspec.structs.replace(backend, direct=direct_of(backend)) for backend in chosen)
+        # Only the relay can wait for a gate.
+        return tuple(each if each.is_gated else msgspec.structs.replace(each, direct=direct_of(each)) for each in chosen)
 
     to = each.to
     target = f"{each.owner}/{to.target}"
@@ -166,7 +167,15 @@ def _backends(
     for machine in machines:
         if not _publishes(machine, port):
             continue
-        if machine.node_id != node_id:
-            yield Backend(machine.identity, port, machine.node_id, None, names.is_live(machine), may_sleep=machine.may_sleep)
-        elif place := place_of(machine.identity, port):
-            yield Backend(machine.identity, port, "", place, names.is_live(machine), may_sleep=machine.may_sleep)
+        is_here = machine.node_id == node_id
+        place = place_of(machine.identity, port) if is_here else None
+        if place is not None or not is_here or machine.is_gated:
+            yield Backend(
+                machine.identity,
+                port,
+                "" if is_here else machine.node_id,
+                place,
+                names.is_live(machine),
+                may_sleep=machine.may_sleep,
+                is_gated=machine.is_gated,
+            )

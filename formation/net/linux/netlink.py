@@ -50,7 +50,7 @@ _KNOWN_COUNT = 4096
 _LINK_SIZE_BYTES, _NAME_AND_MTU = 16, (3, 4)
 _IS_UP = 1
 _NO_DUPLICATE_CHECK = 2
-_LINK_SCOPE = 253
+_LINK_SCOPE, _HOST_SCOPE = 253, 254
 _MAIN_TABLE, _LOCAL_TABLE, _BOOT_PROTOCOL, _UNICAST, _LOCAL = 254, 255, 3, 1, 2
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 
@@ -150,13 +150,21 @@ class Netlink:
         body = _write(ifaddrmsg, family=socket.AF_INET)
         return set(map(_read_address, await self.request(rtnl.RTM_GETADDR, body, flags=DUMP, what="list addresses")))
 
-    async def add_route(self, index: int, to: Prefix) -> None:
+    async def add_route(self, index: int, to: Prefix, *, table: int = _MAIN_TABLE) -> None:
         """Route a prefix through an interface. Idempotent."""
-        await self.request(rtnl.RTM_NEWROUTE, _route(index, to), flags=_CREATE | _REPLACE, what=f"add the route to {to}")
+        body = _route(index, to, table=table)
+        await self.request(rtnl.RTM_NEWROUTE, body, flags=_CREATE | _REPLACE, what=f"add the route to {to}")
 
-    async def add_local_route(self, index: int, to: Prefix) -> None:
+    async def add_rule(self, version: int, *, mark: int, table: int) -> None:
+        """Route the packets of an IP version that have a mark by a table, whose number is also the priority. Idempotent."""
+        # struct fib_rule_hdr with FR_ACT_TO_TBL; FRA_PRIORITY and FRA_FWMARK.
+        body = struct.pack("=B3xB2xB4x", _FAMILIES[version], table, 1)
+        body += attribute(6, struct.pack("=I", table)) + attribute(10, struct.pack("=I", mark))
+        await self.request(rtnl.RTM_NEWRULE, body, flags=_CREATE | _EXCLUSIVE, what="add a rule", passes=errno.EEXIST)
+
+    async def add_local_route(self, index: int, to: Prefix, *, table: int = _LOCAL_TABLE) -> None:
         """Treat all addresses of a prefix as local. Idempotent."""
-        body = _route(index, to, table=_LOCAL_TABLE, kind=_LOCAL)
+        body = _route(index, to, table=table, kind=_LOCAL)
         await self.request(rtnl.RTM_NEWROUTE, body, flags=_CREATE | _REPLACE, what=f"add the local route to {to}")
 
     async def remove_route(self, index: int, to: Prefix) -> None:
@@ -290,7 +298,7 @@ def _address(index: int, address: Interface) -> bytes:
 
 def _route(index: int, to: Prefix, *, table: int = _MAIN_TABLE, kind: int = _UNICAST) -> bytes:
     fields = {"family": _FAMILIES[to.version], "dst_len": to.prefixlen, "table": table, "proto": _BOOT_PROTOCOL, "type": kind}
-    return _write(rtmsg, **fields, RTA_DST=str(to.network_address), RTA_OIF=index)
+    return _write(rtmsg, **fields, scope=_HOST_SCOPE if kind == _LOCAL else 0, RTA_DST=str(to.network_address), RTA_OIF=index)
 
 
 def nested(kind: int, payload: bytes) -> bytes:

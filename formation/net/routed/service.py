@@ -175,7 +175,8 @@ class RoutedPorts:
                 is_own = machine.node_id in self.owners.nodes(port.owner)
                 address = self.state.view.guest_ipv4_address(vm_id) if is_near and is_own else None
                 direct = None if address is None else (str(address), guest_port)
-                found.append(Backend(vm_id, guest_port, machine.node_id, None, self.names.is_live(machine), direct))
+                is_well = self.names.is_live(machine)
+                found.append(Backend(vm_id, guest_port, machine.node_id, None, is_well, direct, is_gated=machine.is_gated))
         return sorted(found, key=lambda backend: not backend.is_well)[:BACKEND_COUNT_MAX]
 
     def holds(self, key: PortKey) -> bool:
@@ -284,9 +285,10 @@ class RoutedPorts:
         self._routed = {address: ports for address in addresses if (ports := routed_ports(self._ports, address))}
 
     def _ports_of(self, account: str) -> list[AppPort]:
-        view, machines = self.state.view, map(self.names.machine, self.names.vm_ids_of(account))
-        vms = filter(None, (view.vm(each.identity) for each in machines if each and each.app))
-        return app_ports(vms, view.app, self.net.access)
+        view = self.state.view
+        machines = [each for each in map(self.names.machine, self.names.vm_ids_of(account)) if each and each.app]
+        vms = filter(None, (view.vm(each.identity) for each in machines))
+        return app_ports(vms, view.app, self.net.access, gated_ids={each.identity for each in machines if each.is_gated})
 
     def _why_not_wanted(self, port: AppPort, reserved: Collection[PortKey]) -> str:
         if port.stays_on_node:

@@ -71,15 +71,25 @@ class PortStatus:
 
 
 def app_ports(
-    vms: Iterable[VmRecord], app_of: Callable[[str, str], AppRecord | None], access: AllowedAccess | None = None
+    vms: Iterable[VmRecord],
+    app_of: Callable[[str, str], AppRecord | None],
+    access: AllowedAccess | None = None,
+    *,
+    gated_ids: Collection[str] = (),
 ) -> list[AppPort]:
-    """Return the ports of these VMs' services, the oldest first. `app_of` takes an owner and the name of an app."""
+    """Return the ports of these VMs' services, the oldest first.
+
+    Args:
+      app_of: takes an owner and the name of an app.
+      gated_ids: the VMs that keep their ports while an update has stopped them.
+    """
     found: dict[AppPort, None] = {}
     for vm in sorted(vms, key=lambda each: each.created_ms):
         spec = vm.spec
         ports = [port for port in spec.publish if port.host_port]
         relayed, detected = relayed_ports(spec), detected_ports(vm) if access and access.allows(vm, LAN_ADDRESS) else ()
-        if not (ports or relayed or detected) or spec.app is None or spec.stands_in_for or spec.desired is Desired.STOPPED:
+        is_stopped = spec.desired is Desired.STOPPED and vm.vm_id not in gated_ids
+        if not (ports or relayed or detected) or spec.app is None or spec.stands_in_for or is_stopped:
             continue
         kept = _node_ports(app_of(vm.owner, spec.app.app), vm)
         target = spec.scaling.service if spec.scaling is not None else spec.name

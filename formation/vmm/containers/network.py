@@ -199,7 +199,7 @@ class ContainerNetworks:
     async def _close_unused_ports(self, router: _Router) -> None:
         lease = self._net.lease(router.vm.vm_id)
         for vm_id in lease.container_forwards if lease is not None else ():
-            if self._net.lease(vm_id) is None or self._phase(vm_id) in _ENDED:
+            if self._net.lease(vm_id) is None or (self._phase(vm_id) in _ENDED and not self._net.is_gated(vm_id)):
                 await self._net.forward_ports(router.vm, vm_id, ())
 
     async def _update_guest(self, router: _Router) -> None:

@@ -133,8 +133,9 @@ class TrafficGate:
           keeps_running: the guest will only pause briefly. It is then drained only for as long as another replica serves,
             because delaying requests is better than rejecting them.
         """
-        guest = self._guest(vm_id)
-        if guest is None:
+        guest, machine = self._guest(vm_id), self.names.machine(vm_id)
+        # A gate has ended the requests, and holds the new ones, which the ingress would reject for a drained VM.
+        if guest is None or (machine is not None and machine.is_gated):
             return
         if containers := self._containers(guest):
             async with trio.open_nursery() as nursery:

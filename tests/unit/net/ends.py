@@ -10,10 +10,11 @@ from types import MappingProxyType
 
 from formation.core.spec import VmRecord
 from formation.net.config.acl import Networks
-from formation.net.config.firewall import tap_of
+from formation.net.config.firewall import held_addresses, tap_of
 from formation.net.config.ipam import node_address, vm_address
 from formation.net.config.plan import derive, holder_of, plan
 from formation.net.config.visitor_rules import NO_VISITS
+from formation.net.held_connections import HeldConnections
 from formation.net.host.fabric import HostFabric
 from formation.net.host.rootless import HELPER_SOCKET_FILE, RootlessFabric
 from tests.unit.net.guests import guest
@@ -38,6 +39,7 @@ class End:
         self.grants = ()
         self.visits = NO_VISITS
         self.gates = {}
+        self.held = HeldConnections()
 
     async def follow(self, members: list[Member], vms: list[VmRecord], *, devices: Mapping[str, bytes] = NO_DEVICES) -> int:
         """Reconcile as a node does after a state change, and return the number of changes.
@@ -66,6 +68,7 @@ class End:
         )
         changes = plan(wanted, await self.fabric.observe(), now_ms=0)
         await self.fabric.apply(changes)
+        self.held.follow(held_addresses(wanted.policy))
         return len(changes)
 
 

@@ -13,6 +13,9 @@ from typing import Protocol
 from formation.core.model.workload.member import AppMember
 from formation.core.model.workload.workflow import Workflow
 
+# How long a node holds a client's connection to an app behind a gate. Few clients wait this long for a response.
+HOLD_S_MAX = 900.0
+
 
 class Gate(StrEnum):
     """Which connections may cross an app's boundary. Its own services always reach each other."""

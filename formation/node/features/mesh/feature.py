@@ -9,6 +9,7 @@ from formation.api.node import Trouble
 from formation.net.config.acl_feed import NetworksFeed
 from formation.net.config.external_peers import Devices
 from formation.net.dns.zone import Zone
+from formation.net.held_connections import HeldConnections
 from formation.net.mesh import MeshService
 from formation.net.service import NetService
 from formation.node.advertise import Advertiser, propose_ipv4_range
@@ -40,7 +41,8 @@ def mesh_feature(
 ) -> Feature:
     """Declare the feature."""
     rules = NetworksFeed(mesh.networks, local.state, on_change=mesh.reconcile_nowait)
-    mesh.gates = keeper.wanted_gates
+    held = HeldConnections()
+    mesh.gates, mesh.on_held = keeper.wanted_gates, held.follow
     return Feature(
         name="mesh",
         tasks=[
@@ -48,6 +50,7 @@ def mesh_feature(
             Service("network rules", rules.run),
             Service("mesh", mesh.run),
             Service("published ports", net.run),
+            Task("held connections", partial(held.run, lambda: mesh.namespace)),
             Task("IPv4 range", partial(propose_ipv4_range, local)),
         ],
         routes=[

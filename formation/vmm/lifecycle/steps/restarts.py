@@ -102,7 +102,7 @@ class Restarts:
         """Report that the VM stays down. Its disks stay, and so does the console log, which explains the failure."""
         runtime = self._observer.runtime(record.vm_id)
         failure, runtime.provisions.is_attached = runtime.failure, False
-        if not failure.is_clean:
+        if not (failure.is_clean or self._context.net.is_gated(record.vm_id)):
             await self._context.net.detach_nic(record.vm_id)
         kind, status = (VmStopped, ReportedStatus.STOPPED) if failure.is_clean else (VmFailed, ReportedStatus.FAILED)
         await self._context.reporter.report(kind(**status_fields(record), reason=failure.reason), record.vm_id)

@@ -13,7 +13,6 @@ from formation.core.units import MIB
 from tests.e2e.homelab.lan import MARKS, OUTSIDE_ADDRESS
 from tests.e2e.homelab.reference.home import Home
 from tests.e2e.homelab.reference.images import fossil, images
-from tests.e2e.homelab.reference.visitor import REQUEST_TIMEOUT_S
 
 pytestmark = [pytest.mark.deep("reference"), *MARKS]
 
@@ -103,11 +102,9 @@ def test_twenty_good_updates_fail_no_request_and_leave_no_data_behind(updated: H
     assert min(sizes_bytes[-3:]) - max(sizes_bytes[:half]) < 3 * VERSION_SIZE_BYTES, sizes_bytes
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="the proxy gives up before its next attempt to connect, at 31 s")
 def test_a_request_outlasts_a_slow_start(updated: Home) -> None:
     failure_count = len(updated.writers["wiki"].failures)
-    publish_wiki(updated, start=f"#!/bin/sh\nsleep 16\n{SERVE} /config/wiki.fossil\n")
-    if (last := update(updated))["outcome"] != "updated":
-        pytest.fail(last["text"])
-    time.sleep(REQUEST_TIMEOUT_S)
+    publish_wiki(updated, start=f"#!/bin/sh\nsleep 31\n{SERVE} /config/wiki.fossil\n")
+    assert (last := update(updated))["outcome"] == "updated", last
+    assert updated.writers["wiki"].longest_s > 31
     assert updated.writers["wiki"].failures[failure_count:] == []

@@ -17,7 +17,8 @@ from tests.e2e.homelab.lan import Device
 DOMAIN = "home.example"
 LOGIN = ("ann", "sesame")
 FEEDS_TOKEN = "the-laptop"
-REQUEST_TIMEOUT_S = 30
+# A browser waits five minutes for a response.
+REQUEST_TIMEOUT_S = 120
 WRITE_PAUSE_S = 0.3
 
 
