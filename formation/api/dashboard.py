@@ -77,6 +77,8 @@ class Action(TypedDict):
     target: NotRequired[str]
     compose: NotRequired[str]
     variables: NotRequired[str]
+    version: NotRequired[str]
+    """Identifies the Compose file from which an edit has started."""
 
 
 class Reading(TypedDict):

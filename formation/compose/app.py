@@ -8,8 +8,8 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from formation.compose import confinement
-from formation.compose.definition import AppDefinition
+from formation.compose.confinement import check_definition, check_project
+from formation.compose.definition import AppDefinition, Confinement
 from formation.compose.history import History
 from formation.compose.load.discovery import find_sources
 from formation.compose.load.inputs import inputs_of
@@ -30,12 +30,17 @@ def load_app(
     services: Sequence[str] = (),
     environ: Mapping[str, str],
     is_confined: bool = False,
+    confinement: Confinement | None = None,
 ) -> AppDefinition:
     """Read Compose files and map them to VMs. The arguments are those of `load_project`.
+
+    Args:
+      is_confined: the confinement is to `directory`.
 
     Raises:
       ComposeError: the files are invalid, or the app cannot be deployed.
     """
+    confinement = Confinement(root=directory) if is_confined else confinement
     try:
         project = load_project(
             files,
@@ -46,7 +51,7 @@ def load_app(
             profiles=profiles,
             services=services,
             environ=environ,
-            is_confined=is_confined,
+            confinement=confinement,
         )
     except ComposeError as exc:
         if exc.model is None:
@@ -56,8 +61,8 @@ def load_app(
         check_keys(exc.model, {}, findings)
         errors = sorted((*exc.findings, *findings.errors), key=lambda error: (error.location.path, error.location.line))
         raise ComposeError(errors, warnings=exc.warnings) from None
-    if is_confined:
-        confinement.check_project(project)
+    if confinement is not None:
+        check_project(project)
     env_files = [directory / path for path in env_files]
     is_named_by_file = not (name or project.has_default_name or _is_named_by_caller(project, env_files))
     selected_files, usual_name = _selected_files(project, env_files), _name_in(project.directory)
@@ -65,8 +70,8 @@ def load_app(
 
     def mapped(history: History) -> AppDefinition:
         app = map_project(project, history)
-        if is_confined:
-            confinement.check_definition(app)
+        if confinement is not None:
+            check_definition(app, confinement)
         return replace(
             app,
             has_default_name=project.has_default_name,

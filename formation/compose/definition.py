@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -205,6 +206,27 @@ class ServiceDefinition:
     """It is in another service's `volumes_from`."""
 
 
+@dataclass(slots=True, kw_only=True)
+class Confinement:
+    """The paths of its machine that a project from a browser may use: all below `root`, and exactly the granted ones."""
+
+    root: Path | None
+    is_recording: bool = False
+    """Whether each path is granted at its first use."""
+    _granted: set[str] = field(default_factory=set)
+
+    def grant(self, *paths: Path) -> None:
+        """Allow these paths, but nothing below them."""
+        self._granted.update(map(os.path.realpath, paths))
+
+    def allows(self, path: Path) -> bool:
+        """Whether the project may use a path."""
+        if self.is_recording:
+            self.grant(path)
+        real = os.path.realpath(path)
+        return real in self._granted or (self.root is not None and Path(real).is_relative_to(os.path.realpath(self.root)))
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProjectInputs:
     """All that was given to load a project."""
@@ -221,7 +243,7 @@ class ProjectInputs:
     profiles: tuple[str, ...]
     shell_variables: Mapping[str, str] = field(repr=False)
     """The caller's variables that the files mention."""
-    is_confined: bool
+    confinement: Confinement | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -99,7 +99,7 @@ def _add_other_paths(
     ordered = (*filter(os.path.isfile, named), *sorted(copied), *filter(os.path.isdir, named))
     room_bytes, room_count, omitted = OTHER_SIZE_MAX_BYTES, OTHER_COUNT_MAX, []
     for root in filter(os.path.exists, dict.fromkeys(ordered)):
-        if inputs.is_confined and not root.resolve().is_relative_to(directory.resolve()):
+        if inputs.confinement is not None and not inputs.confinement.allows(root):
             continue
         try:
             found = _read_tree(root, skipped={*data, *files}, size_max_bytes=room_bytes, count_max=room_count)

@@ -14,7 +14,7 @@ from formation.apps.project.contents import KeptProject, open_project, seal_proj
 from formation.backup.target.record import AppBackup
 from formation.client.vm_request import nodes_older_than
 from formation.client.vms.private import send_secrets
-from formation.core.app import AppRelease, release_in_use
+from formation.core.app import AppRecord, AppRelease, release_in_use
 from formation.core.crypto.keys import KeyPair
 from formation.core.crypto.sealed_box import unseal
 from formation.core.errors import DecodeError, DeniedError, FormationError, NotFoundError
@@ -55,6 +55,12 @@ def fetch_project(session: AppSession, release: AppRelease, other_keys: Sequence
     assert release.project
     shown = session.api.fetch(GET_PROJECT, session.name, query={"owner": session.owner, "release": str(release.number)})
     return _open_boxes(map(b64decode, shown["boxes"]), release.project, [session.signer.key, *other_keys])
+
+
+def present_project(session: AppSession, app: AppRecord) -> KeptProject | None:
+    """Return the files of the release in use, if it has kept them."""
+    release = release_in_use(app.releases)
+    return fetch_project(session, release) if release.project else None
 
 
 def saved_project(backup: AppBackup, keys: Sequence[KeyPair]) -> KeptProject | None:

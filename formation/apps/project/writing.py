@@ -32,6 +32,27 @@ class WrittenProject:
     """The command that deploys it from `directory`."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UpOptions:
+    """The options of `up` that select a project's files. Each is empty if the directory's default applies."""
+
+    name: str = ""
+    compose_files: tuple[Path, ...] = ()
+    env_files: tuple[Path, ...] = ()
+    profiles: tuple[str, ...] = ()
+
+    def command(self, directory: Path) -> str:
+        """Return the command to run in the project's directory."""
+        words = ["formation", "up", *(("-p", self.name) if self.name else ())]
+        for flag, paths in (("-f", self.compose_files), ("--env-file", self.env_files)):
+            for path in paths:
+                words += [flag, os.path.relpath(path, directory)]
+        if self.compose_files and self.compose_files[0].parent != directory:
+            words += ["--project-directory", "."]
+        words += [f"--profile={each}" for each in self.profiles]
+        return shlex.join(words)
+
+
 class Layout:
     """The places of a project's files: their original ones, or below `root`, which stands for their common directory."""
 
@@ -81,21 +102,19 @@ class Layout:
             directory=self.directory,
             files=tuple(self.place_of(each.path) for each in project.files if _is_file(each)),
             omitted=tuple(omitted),
-            command=self._command(),
+            command=self.options().command(self.directory),
         )
 
-    def _command(self) -> str:
-        project, words = self._project, ["formation", "up"]
+    def options(self) -> UpOptions:
+        """Return the options that deploy the project from `directory`."""
+        project = self._project
         has_usual_name = project.has_default_name and app_label(normalise_name(self.directory.name)) == project.name
-        if not (has_usual_name or project.has_name_from_file):
-            words += ["-p", project.name]
-        for flag, paths in (("-f", project.compose_files), ("--env-file", project.env_files)):
-            for path in paths:
-                words += [flag, os.path.relpath(self.place_of(path_of(path)), self.directory)]
-        if project.compose_files and path_of(project.compose_files[0]).parent != path_of(project.directory):
-            words += ["--project-directory", "."]
-        words += [f"--profile={each}" for each in project.profiles]
-        return shlex.join(words)
+        return UpOptions(
+            name="" if has_usual_name or project.has_name_from_file else project.name,
+            compose_files=tuple(self.place_of(path_of(each)) for each in project.compose_files),
+            env_files=tuple(self.place_of(path_of(each)) for each in project.env_files),
+            profiles=project.profiles,
+        )
 
 
 def _is_file(file: KeptFile) -> bool:

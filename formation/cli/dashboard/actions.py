@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 
 from formation.api.dashboard import Action, Link, Result
@@ -12,11 +11,14 @@ from formation.apps.backups.listing import ListedBackup
 from formation.apps.clones.record import describe_expiry
 from formation.apps.deploy.proposal import AppPlan
 from formation.apps.engine.progress import AppProgress
+from formation.apps.engine.session import AppSession
+from formation.apps.project.storage import present_project
 from formation.apps.updates.control import OTHER_DATA
 from formation.apps.updates.status import UpdateStatus
 from formation.cli.actions.plan_output import plan_lines
 from formation.cli.dashboard.channel import Channel
-from formation.cli.dashboard.pasted import PastedProject, may_paste
+from formation.cli.dashboard.pasted import PastedProject, stored_compose, version_of
+from formation.cli.dashboard.project_place import ProjectPlace, find_place, own_directory, pasted_place
 from formation.client.apps.api import Deployment
 from formation.client.cloud import Cloud
 from formation.client.intents import now_ms
@@ -126,23 +128,36 @@ class Actions:
         return self._apply(plan)
 
     def _deploy(self) -> Result:
-        with suppress(NotFoundError):
-            if not may_paste(self._apps.get(self._name)):
-                hint = "choose another name, or run formation up in that app's directory"
-                raise ConflictError(f"{self._name} exists, and was deployed from other files", hint=hint)
-        project = PastedProject(self._name, self._action.get("compose", ""), self._action.get("variables", ""))
+        place = self._place()
+        project = PastedProject(place, self._action.get("compose", ""), self._action.get("variables", ""))
         with project.on_trial() as definition:
             for each in definition.warnings:
                 self._channel.warn(project.describe(each))
-            plan = self._without_access(replace(self._apps.plan(definition), command=project.command), "up")
+            plan = self._without_access(replace(self._apps.plan(definition), command=place.command), "up")
         self._confirm(plan, f"Deploy {self._name}?", "Deploy")
         with project.deploying():
             return self._apply(plan)
 
+    def _place(self) -> ProjectPlace:
+        try:
+            record = self._apps.get(self._name)
+        except NotFoundError:
+            return pasted_place(self._name)
+        place = find_place(record, present_project(AppSession(self._cloud.api, lambda: self._cloud.signer, self._name), record))
+        version = self._action.get("version")
+        if place is None or not (version or place.is_pasted):
+            hint = "choose another name, or run formation up in that app's directory"
+            raise ConflictError(f"{self._name} exists, and was deployed from other files", hint=hint)
+        if version and version != version_of(stored_compose(place)):
+            hint = f"copy your text, and press Edit on the page of {self._name} again"
+            raise ConflictError(f"the Compose file of {self._name} has changed since you opened it", hint=hint)
+        return place
+
     def _without_access(self, plan: AppPlan, command: str) -> AppPlan:
         """Drop the optional permissions, turn empty host folders into volumes, and raise if the plan still needs access."""
         plan = plan.unconfirmed()
-        paths = [*(each.source for each in (plan.folders.offers if plan.folders else ())), *plan.outside_paths]
+        paths = [each.source for each in (plan.folders.offers if plan.folders else ())]
+        paths += (path for path in plan.outside_paths if not path.is_relative_to(own_directory(self._name)))
         permissions = [need.permission for need in plan.access.granted] if plan.access else []
         _refuse_access(self._name, [*map(str, paths), *permissions], command)
         return plan

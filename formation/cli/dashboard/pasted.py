@@ -1,167 +1,190 @@
-"""Keeps a pasted Compose file as an ordinary project, in which `formation up` works too.
+"""Puts the texts of the form into an ordinary project, in which `formation up` works too.
 
 A plan needs the new files in their real place, because a service may mount them. Until they are taken out again, a trial record
-beside the project has the texts that they replace, so that a crash loses nothing.
+in `~/formation-apps` has the texts that they replace, so that a crash loses nothing.
 """
 
 from __future__ import annotations
 
 import json
-import shlex
+import os
+import stat
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
-from formation.apps.deploy.data.renaming import origin_of
-from formation.compose.app import load_app
-from formation.compose.definition import AppDefinition, Finding
+from formation.cli.dashboard.project_place import FAILED_SUFFIX, PREVIOUS_SUFFIX, ProjectPlace, own_directory
+from formation.compose.definition import AppDefinition, Confinement, Finding
 from formation.compose.load.model import SHOWN_ERROR_COUNT_MAX, ComposeError
 from formation.compose.names import app_label
-from formation.core.app import AppRecord
 from formation.core.errors import FormationError, UsageError
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.os_errors import host_errors
-from formation.core.files.user_file import MissingFileError, read_user_bytes, read_user_text
+from formation.core.files.user_file import MissingFileError, decode_text, read_user_bytes
 
-PROJECTS_NAME = "formation-apps"
-COMPOSE_NAME, VARIABLES_NAME = "compose.yaml", ".env"
-PREVIOUS_SUFFIX, FAILED_SUFFIX = ".previous", ".failed"
 FILE_SIZE_MAX_BYTES = 512 * 1024
 # A trial record has both files as JSON, in which one byte can take six.
 TRIAL_SIZE_MAX_BYTES = 16 * FILE_SIZE_MAX_BYTES
-_FILE_NAMES = (COMPOSE_NAME, VARIABLES_NAME)
+
+Texts = Mapping[Path, str | None]
+"""Each has the file's exact bytes, whatever its encoding. None stands for a missing file."""
 
 
-def may_paste(record: AppRecord) -> bool:
-    """Whether an app has no files elsewhere: it was pasted, or a restore has brought it to a new cluster."""
-    return record.releases[-1].origin.partition("/")[0] in ("", origin_of(_directory(record.name)))
-
-
-def stored_compose(app: str) -> str:
-    """Return the Compose file of a pasted app, or ""."""
+def stored_compose(place: ProjectPlace) -> str:
+    """Return the text with which the form starts, or "". It has the owner's changes since the release, too."""
     with suppress(UsageError):
-        return _confirmed_texts(app)[COMPOSE_NAME] or ""
+        text = _confirmed_texts(place)[place.compose_file]
+        if place.kept_compose is not None and (text is None or not place.is_original):
+            return _readable(place.kept_compose)
+        return _readable(_encoded(text or ""))
     return ""
+
+
+def version_of(text: str) -> str:
+    """Identify the text with which a form has started."""
+    return _digest(_encoded(text))
 
 
 class PastedProject:
     """The texts of the form. Its variables follow the stored ones, which the form does not show, and so override them."""
 
-    def __init__(self, app: str, compose: str, variables: str) -> None:
-        if app_label(app) != app:
+    def __init__(self, place: ProjectPlace, compose: str, variables: str) -> None:
+        if app_label(app := place.app) != app:
             raise UsageError(f"{app!r} cannot be the name of an app", hint=f"name it {app_label(app)}")
-        self._app, self._directory = app, _directory(app)
-        self.command = f"formation up -f {shlex.quote(str(self._directory / COMPOSE_NAME))}"
-        stored = _with_newline(_confirmed_texts(app)[VARIABLES_NAME] or "")
-        self._stored_line_count = stored.count("\n")
-        self._texts = {COMPOSE_NAME: compose, VARIABLES_NAME: stored + _with_newline(variables)}
+        self._place = place
+        self._end_trial()
+        place.write_kept_files()
+        stored = _confirmed_texts(place)[place.variables_file]
+        lines = _with_newline(_readable(_encoded(stored or "")))
+        self._stored_line_count = lines.count("\n")
+        joined = lines + _with_newline(variables) if variables else stored
+        self._texts = {place.compose_file: compose, place.variables_file: joined}
 
     @contextmanager
     def on_trial(self) -> Iterator[AppDefinition]:
-        """Put the files in place only while a plan is made. Unlike in `up`, they may use nothing else of this machine."""
+        """Put the files in place only while a plan is made. Unlike in `up`, they may use nothing more of this machine."""
         self._end_trial()
-        record = {name: (text, _digest(_encoded(self._texts[name]))) for name, text in _confirmed_texts(self._app).items()}
+        confinement, earlier = self._place.confinement(), _confirmed_texts(self._place)
+        record = {str(path): (earlier[path], _digest(_encoded(text))) for path, text in self._texts.items() if text is not None}
         try:
-            _write(_trial_record(self._app), json.dumps(record))
-            self._write(self._texts)
-            yield self._load()
+            _write(_trial_record(self._place), json.dumps(record))
+            _write_all(self._texts)
+            yield self._load(confinement)
         finally:
             self._end_trial()
 
     def save(self) -> None:
         """Store the files, and keep those that they replace."""
-        replaced = {name: text for name, text in _confirmed_texts(self._app).items() if text not in (None, self._texts[name])}
-        self._write({name + PREVIOUS_SUFFIX: text for name, text in replaced.items()} | self._texts)
+        replaced = {path: text for path, text in _confirmed_texts(self._place).items() if text not in (None, self._texts[path])}
+        _write_all({self._place.aside(path, PREVIOUS_SUFFIX): text for path, text in replaced.items()} | self._texts)
 
     @contextmanager
     def deploying(self) -> Iterator[None]:
         """Save the files. If their release fails, the earlier ones return, and these are kept beside them."""
-        earlier = _confirmed_texts(self._app)
+        place = self._place
+        earlier = _confirmed_texts(place)
         self.save()
         try:
             yield
         except FormationError as exc:
             # After a retryable error the release goes on. Another edit may have come meanwhile.
-            if not exc.retryable and earlier[COMPOSE_NAME] is not None and _confirmed_texts(self._app) == self._texts:
-                failed = {name + FAILED_SUFFIX: text for name, text in self._texts.items() if text != earlier[name]}
-                self._write(failed | earlier)
+            if not exc.retryable and earlier[place.compose_file] is not None and _confirmed_texts(place) == self._texts:
+                failed = {place.aside(path, FAILED_SUFFIX): text for path, text in self._texts.items() if text != earlier[path]}
+                _write_all(failed | earlier)
             raise
 
     def describe(self, finding: Finding) -> str:
         """Word a warning or an error by the fields of the form."""
-        field, line = "Compose file", finding.location.line
-        if finding.location.path.name == VARIABLES_NAME:
-            is_new = line > self._stored_line_count
-            field, line = ("Variables", line - self._stored_line_count) if is_new else (str(finding.location.path), line)
+        path, line = finding.location.path, finding.location.line
+        field = str(path)
+        if path == self._place.variables_file and line > self._stored_line_count:
+            field, line = "Variables", line - self._stored_line_count
+        elif path in (self._place.compose_file, self._place.directory):
+            field = "Compose file"
         return f"{field}{f', line {line}' if line else ''}: {finding.message}" + (f" ({finding.hint})" if finding.hint else "")
 
-    def _load(self) -> AppDefinition:
+    def _load(self, confinement: Confinement) -> AppDefinition:
         try:
-            definition = load_app(directory=self._directory, environ={"PWD": str(self._directory)}, is_confined=True)
+            definition = self._place.load(confinement)
         except ComposeError as exc:
             raise UsageError("\n".join(map(self.describe, exc.findings[:SHOWN_ERROR_COUNT_MAX])), hint="") from None
-        if definition.name != self._app:
+        if definition.name != self._place.app:
             hint = "enter that name, or remove `name` and COMPOSE_PROJECT_NAME"
-            raise UsageError(f"the file or its variables give the app another name than {self._app}", hint=hint)
+            raise UsageError(f"the file or its variables give the app another name than {self._place.app}", hint=hint)
         return definition
 
     def _end_trial(self) -> None:
-        self._write(_replaced_by_trial(self._app))
-        _write(_trial_record(self._app), None)
+        _write_all(_replaced_by_trial(self._place))
+        _write(_trial_record(self._place), None)
         with suppress(OSError):
-            self._directory.rmdir()
-
-    def _write(self, texts: Mapping[str, str | None]) -> None:
-        for name, text in texts.items():
-            _write(self._directory / name, text)
+            own_directory(self._place.app).rmdir()
 
 
-def _confirmed_texts(app: str) -> dict[str, str | None]:
-    """Return the project's files as they are outside a trial. None stands for a missing file."""
-    replaced = _replaced_by_trial(app)
-    return {name: replaced[name] if name in replaced else _read(_directory(app) / name) for name in _FILE_NAMES}
+def _confirmed_texts(place: ProjectPlace) -> dict[Path, str | None]:
+    """Return the project's files as they are outside a trial."""
+    replaced = _replaced_by_trial(place)
+    return {path: replaced[path] if path in replaced else _read(path) for path in (place.compose_file, place.variables_file)}
 
 
-def _replaced_by_trial(app: str) -> dict[str, str | None]:
+def _replaced_by_trial(place: ProjectPlace) -> Texts:
     """Return the earlier texts of the files that are on trial. One that the owner has edited since is no longer on trial."""
-    replaced, path = {}, _trial_record(app)
-    hint = f"check the files in {_directory(app)}, and remove {path}"
+    replaced, record = {}, _trial_record(place)
+    hint = f"check the files in {place.directory}, and remove {record}"
     read = partial(read_user_bytes, size_max_bytes=TRIAL_SIZE_MAX_BYTES, hint=hint)
     try:
-        for name, (text, trial_digest) in json.loads(read(path)).items():
+        for name, (text, trial_digest) in json.loads(read(record)).items():
+            # A record of version 0.4.0 has relative names.
+            path = own_directory(place.app) / name
             with suppress(MissingFileError):
-                if _digest(read(_directory(app) / name)) == trial_digest:
-                    replaced[name] = text
+                if _digest(read(path)) == trial_digest:
+                    replaced[path] = text
     except MissingFileError:
         return {}
     except ValueError as exc:
-        raise UsageError(f"cannot use {path}: {exc}", hint=hint) from exc
+        raise UsageError(f"cannot use {record}: {exc}", hint=hint) from exc
     return replaced
 
 
-def _trial_record(app: str) -> Path:
-    return _directory(app).with_name(f".{app}.trial")
-
-
-def _directory(app: str) -> Path:
-    return Path.home() / PROJECTS_NAME / app
+def _trial_record(place: ProjectPlace) -> Path:
+    return own_directory(place.app).with_name(f".{place.app}.trial")
 
 
 def _read(path: Path) -> str | None:
     if not path.exists():
         return None
-    return read_user_text(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint="use formation up", errors="surrogateescape")
+    return read_user_bytes(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint="use formation up").decode(errors="surrogateescape")
+
+
+def _readable(content: bytes) -> str:
+    try:
+        return decode_text(content, errors="surrogateescape")
+    except UnicodeDecodeError as exc:
+        raise UsageError("one of the app's files is not UTF-8 text", hint="save it as UTF-8") from exc
+
+
+def _write_all(texts: Texts) -> None:
+    for path, text in texts.items():
+        if text != _read(path):
+            _write(path, text)
 
 
 def _write(path: Path, text: str | None) -> None:
+    """Replace or remove a file. It keeps its mode and its owner, and a link to it stays a link."""
     with host_errors(f"cannot write in {path.parent}", hint="check the directory's owner, and the free space"):
         if text is None:
             path.unlink(missing_ok=True)
-        else:
-            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            replace_durably(path, _encoded(text), mode=0o600)
+            return
+        path = path.resolve()
+        before = path.stat() if path.exists() else None
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        replace_durably(path, _encoded(text), mode=0o600)
+        if before is not None:
+            path.chmod(stat.S_IMODE(before.st_mode))
+            # Only root can give a file away.
+            with suppress(PermissionError):
+                os.chown(path, before.st_uid, before.st_gid)
 
 
 def _encoded(text: str) -> bytes:

@@ -14,14 +14,16 @@ from formation.api.node import GET_STATUS
 from formation.apps.backups.catalog import CLUSTER
 from formation.apps.engine.heartbeat import resume_command
 from formation.apps.engine.session import AppSession
+from formation.apps.project.contents import KeptProject
 from formation.apps.project.listing import listed_files
-from formation.apps.project.storage import fetch_project
+from formation.apps.project.storage import present_project
 from formation.apps.status.app_status import app_history
 from formation.cli.dashboard.channel import Channel, shortened
-from formation.cli.dashboard.pasted import may_paste, stored_compose
+from formation.cli.dashboard.pasted import stored_compose, version_of
+from formation.cli.dashboard.project_place import find_place
 from formation.client.cloud import Cloud
 from formation.client.vms.log_lines import SHELL_OFFER
-from formation.core.app import AppRelease, release_in_use
+from formation.core.app import AppRecord, release_in_use
 from formation.core.errors import FormationError
 
 POLL_S = 4.0
@@ -36,9 +38,9 @@ class Watch:
 
     def __init__(self, cloud: Cloud, channel: Channel, app: str, *, shows_files: bool) -> None:
         self._cloud, self._channel, self._app, self._shows_files = cloud, channel, app, shows_files
-        self._project = ""
-        self._files: dict[str, Any] = {}
-        """The listing of that project."""
+        self._digest = ""
+        self._kept: KeptProject | None = None
+        """The project with that digest."""
 
     def run(self) -> NoReturn:
         """Send the details whenever they change."""
@@ -63,20 +65,25 @@ class Watch:
             "releases": releases,
             "drills": drills,
             "updates": msgspec.to_builtins(updates) | {"policy": str(updates.policy or "")},
-            "compose": stored_compose(record.name) if self._shows_files and may_paste(record) else "",
-            "files": self._kept_files(release_in_use(record.releases)) if self._shows_files else {},
+            **(self._project_of(record) if self._shows_files else {"compose": "", "files": {}}),
         }
 
-    def _kept_files(self, release: AppRelease) -> dict[str, Any]:
-        """List a release's files. Only Compose files have their text, because the others may be secrets."""
-
-        def read() -> dict[str, Any]:
-            session = AppSession(self._cloud.api, lambda: self._cloud.signer, self._app)
-            return {"rows": list(map(asdict, listed_files(fetch_project(session, release))))}
-
-        if release.project and (release.project != self._project or "error" in self._files):
-            self._project, self._files = release.project, self._or_error(read)
-        return self._files if release.project else {}
+    def _project_of(self, record: AppRecord) -> dict[str, Any]:
+        """Return the form's text, and the list of the kept files. Only Compose files have their text; others may be secrets."""
+        digest = release_in_use(record.releases).project
+        if digest != self._digest:
+            try:
+                session = AppSession(self._cloud.api, lambda: self._cloud.signer, self._app)
+                self._digest, self._kept = digest, present_project(session, record)
+            except FormationError as exc:
+                return {"compose": "", "files": {"error": self._channel.failure(exc)}}
+        place = find_place(record, self._kept)
+        compose = "" if place is None else stored_compose(place)
+        return {
+            "compose": compose,
+            "version": version_of(compose),
+            "files": {} if self._kept is None else {"rows": list(map(asdict, listed_files(self._kept)))},
+        }
 
     def _follow_backups(self) -> None:
         """A target's provider may charge for each listing, so the list is read again only after a new backup."""

@@ -32,7 +32,7 @@ def inputs_of(
         env_files=tuple(Path(os.path.normpath(each)) for each in env_files),
         profiles=tuple(profiles or split_list(environ.get("COMPOSE_PROFILES", ""))),
         shell_variables={name: environ[name] for name in sorted(mentioned - _VOLATILE) if name in environ},
-        is_confined=project.is_confined,
+        confinement=project.confinement,
     )
 
 

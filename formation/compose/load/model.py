@@ -29,7 +29,6 @@ node has `written` and `template`, which tell a relative path from an absolute o
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -37,11 +36,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from formation.compose.definition import Finding, Location, Omission
+from formation.compose.definition import Confinement, Finding, Location, Omission
 from formation.core.errors import UsageError
 from formation.core.units import MIB
 
 CONFINED_HINT = "a pasted file gets no access to the host; use images, volumes and paths like ./data, or the command line"
+GRANTED_HINT = "a browser gives an app no further path of the host; use a volume, or edit the file and run formation up"
 # More errors than fit on a screen do not help anyone.
 SHOWN_ERROR_COUNT_MAX = 20
 # The search for the key that was meant takes a millisecond for each error.
@@ -139,8 +139,7 @@ class Project:
     """The name is that of the directory, and nobody chose it."""
     named_paths: tuple[Path, ...] = ()
     """The paths that the files name, other than in mounts, and whose content can reach an active service."""
-    is_confined: bool = False
-    """It may use no path outside `directory`."""
+    confinement: Confinement | None = None
     read_files: Mapping[Path, bytes] = field(default_factory=dict, repr=False)
     yaml_files: frozenset[Path] = frozenset()
     """Both are as in `Report`."""
@@ -149,7 +148,7 @@ class Project:
 
     def check_path(self, path: Path, location: Location) -> None:
         """Raise `ComposeError` for a path that the project may not look at."""
-        Report(root=self.directory if self.is_confined else None).check_path(path, location)
+        Report(confinement=self.confinement).check_path(path, location)
 
     def section(self, name: str) -> dict[str, Node]:
         """Return the entries of one of `SECTIONS`."""
@@ -186,8 +185,7 @@ class Report:
 
     errors: list[Finding] = field(default_factory=list)
     warnings: list[Finding] = field(default_factory=list)
-    root: Path | None = None
-    """If it is set, the project may use no path outside this directory."""
+    confinement: Confinement | None = None
     read_files: dict[Path, bytes] = field(default_factory=dict, repr=False)
     """The content of each file, from the moment when it was read."""
     yaml_files: set[Path] = field(default_factory=set)
@@ -196,9 +194,12 @@ class Report:
     _text_size_bytes: int = 0
 
     def check_path(self, path: Path, location: Location) -> None:
-        """Raise `ComposeError` for a path outside `root`."""
-        if self.root is not None and not Path(os.path.realpath(path)).is_relative_to(os.path.realpath(self.root)):
-            raise self.fatal(location, f"{path} is outside the project", CONFINED_HINT)
+        """Raise `ComposeError` for a path that the project may not look at."""
+        if self.confinement is None or self.confinement.allows(path):
+            return
+        if self.confinement.root is None:
+            raise self.fatal(location, f"the app does not use {path} yet", GRANTED_HINT)
+        raise self.fatal(location, f"{path} is outside the project", CONFINED_HINT)
 
     def note_read(self, path: Path, text: str) -> None:
         """Keep a file as it is stored, with its line ends and encoding. A pipe cannot be read again."""

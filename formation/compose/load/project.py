@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from formation.compose.definition import Finding, Location
+from formation.compose.definition import Confinement, Finding, Location
 from formation.compose.load.assembly import Assembler
 from formation.compose.load.discovery import Sources, default_env_files, find_sources, normalise_name, split_list
 from formation.compose.load.interpolation import interpolate
@@ -37,7 +37,7 @@ def load_project(
     profiles: Sequence[str] = (),
     services: Sequence[str] = (),
     environ: Mapping[str, str],
-    is_confined: bool = False,
+    confinement: Confinement | None = None,
     interpolates: bool = True,
     reads_env_files: bool = True,
     checks_services: bool = True,
@@ -50,13 +50,13 @@ def load_project(
       directory: the caller's working directory.
       project_directory: the base of relative paths in the files; by default the first file's directory.
       services: only these and their dependencies are active. Empty: all that the profiles enable.
-      is_confined: no file outside `directory` may be read.
+      confinement: the only files that may be read.
       interpolates, reads_env_files, checks_services, adds_hook_jobs: a project that lacks such a step can only be printed.
 
     Raises:
       ComposeError: with every error that could be found.
     """
-    report = Report(root=directory if is_confined else None)
+    report = Report(confinement=confinement)
     sources = find_sources(
         files, directory=directory, project_directory=project_directory, env_files=env_files, environ=environ, report=report
     )
@@ -98,7 +98,7 @@ def load_project(
         environment=variables,
         named_paths=tuple(sorted(named_paths)),
         warnings=_distinct(report.warnings),
-        is_confined=is_confined,
+        confinement=confinement,
         read_files=report.read_files,
         yaml_files=frozenset(report.yaml_files),
         inactive_paths=tuple(sorted(inactive_paths)),

@@ -8,7 +8,8 @@ import pytest
 
 from formation.apps.deploy.data.renaming import origin_of
 from formation.cli.dashboard import pasted
-from formation.cli.dashboard.pasted import PastedProject, may_paste, stored_compose
+from formation.cli.dashboard.pasted import PastedProject, stored_compose
+from formation.cli.dashboard.project_place import find_place, pasted_place
 from formation.core.errors import FormationError, UsageError
 
 WEB = "services:\n  web:\n    image: nginx:${TAG}\n    environment: {PASSWORD: '${PASSWORD:?}'}\n"
@@ -17,7 +18,7 @@ WEB = "services:\n  web:\n    image: nginx:${TAG}\n    environment: {PASSWORD: '
 @pytest.fixture
 def directory(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
-    PastedProject("shop", WEB, "PASSWORD=hunter2\nTAG=1").save()
+    PastedProject(pasted_place("shop"), WEB, "PASSWORD=hunter2\nTAG=1").save()
     return tmp_path / "formation-apps/shop"
 
 
@@ -26,7 +27,7 @@ def files_in(directory):
 
 
 def test_new_variables_override_the_stored_ones_and_drop_none(directory):
-    project = PastedProject("shop", WEB, "TAG=2")
+    project = PastedProject(pasted_place("shop"), WEB, "TAG=2")
     with project.on_trial() as definition:
         assert definition.services[0].image == "nginx:2"
     project.save()
@@ -50,26 +51,36 @@ def fail_to_deploy(project, meanwhile=lambda: None):
 
 def test_failed_edits_leave_the_working_files_in_place(directory):
     for variables in ("TAG=2", "TAG=3"):
-        fail_to_deploy(PastedProject("shop", WEB.replace("web", "site"), variables))
+        fail_to_deploy(PastedProject(pasted_place("shop"), WEB.replace("web", "site"), variables))
     files = files_in(directory)
     assert (files["compose.yaml"], files[".env"]) == (WEB, "PASSWORD=hunter2\nTAG=1\n")
     assert (files["compose.yaml.failed"], files[".env.failed"]) == (WEB.replace("web", "site"), files[".env"] + "TAG=3\n")
 
 
 def test_a_failure_does_not_undo_a_later_edit(directory):
-    fail_to_deploy(PastedProject("shop", WEB, "TAG=2"), lambda: PastedProject("shop", "# from another window", "").save())
-    assert stored_compose("shop") == "# from another window"
+    fail_to_deploy(
+        PastedProject(pasted_place("shop"), WEB, "TAG=2"),
+        lambda: PastedProject(pasted_place("shop"), "# from another window", "").save(),
+    )
+    assert stored_compose(pasted_place("shop")) == "# from another window"
 
 
 def test_a_plan_that_is_not_confirmed_changes_no_file(directory):
     before = files_in(directory)
-    with PastedProject("shop", WEB.replace("web", "site"), "PASSWORD=other").on_trial():
+    with PastedProject(pasted_place("shop"), WEB.replace("web", "site"), "PASSWORD=other").on_trial():
         pass
-    with pytest.raises(UsageError, match="Variables, line 2: "), PastedProject("shop", WEB, "TAG=2\nBROKEN='").on_trial():
+    with (
+        pytest.raises(UsageError, match="Variables, line 2: "),
+        PastedProject(pasted_place("shop"), WEB, "TAG=2\nBROKEN='").on_trial(),
+    ):
         pass
-    with pytest.raises(UsageError, match="Compose file, line 1: "), PastedProject("blog", "[", "").on_trial():
+    with pytest.raises(UsageError, match="Compose file, line 1: "), PastedProject(pasted_place("blog"), "[", "").on_trial():
         pass
-    assert (files_in(directory), stored_compose("shop"), list(directory.parent.iterdir())) == (before, WEB, [directory])
+    assert (files_in(directory), stored_compose(pasted_place("shop")), list(directory.parent.iterdir())) == (
+        before,
+        WEB,
+        [directory],
+    )
 
 
 def crash_during_trial(compose, *, after_write_count):
@@ -85,7 +96,7 @@ def crash_during_trial(compose, *, after_write_count):
 
     try:
         pasted.replace_durably = write_and_crash
-        with PastedProject("shop", compose, "PASSWORD=unconfirmed").on_trial():
+        with PastedProject(pasted_place("shop"), compose, "PASSWORD=unconfirmed").on_trial():
             pass
     finally:
         os._exit(0)
@@ -97,8 +108,8 @@ def test_crashes_during_plans_lose_no_file_and_keep_no_variable(directory, first
     before = files_in(directory)
     for name, write_count in (("one", first), ("two", second)):
         assert crash_during_trial(WEB.replace("web", name).replace("\n", "\r\n"), after_write_count=write_count)
-        assert stored_compose("shop") == WEB
-    project = PastedProject("shop", WEB, "")
+        assert stored_compose(pasted_place("shop")) == WEB
+    project = PastedProject(pasted_place("shop"), WEB, "")
     with project.on_trial():
         pass
     project.save()
@@ -109,7 +120,7 @@ def test_an_edit_by_hand_outlives_a_crash_and_an_open_question(directory):
     file = directory / "compose.yaml"
     assert crash_during_trial(WEB.replace("web", "site"), after_write_count=3)
     file.write_text("# after the crash")
-    project = PastedProject("shop", WEB, "")
+    project = PastedProject(pasted_place("shop"), WEB, "")
     with project.on_trial():
         pass
     assert file.read_text() == "# after the crash"
@@ -122,4 +133,4 @@ def test_a_leftover_directory_gives_no_right_to_replace_an_app(directory, tmp_pa
     def deployed_from(source):
         return SimpleNamespace(name="shop", releases=[SimpleNamespace(origin=origin_of(source))])
 
-    assert [may_paste(deployed_from(each)) for each in (directory, None, tmp_path / "shop")] == [True, True, False]
+    assert [bool(find_place(deployed_from(each), None)) for each in (directory, None, tmp_path / "shop")] == [True, True, False]

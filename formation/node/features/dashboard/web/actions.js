@@ -14,7 +14,7 @@ export function isRunning(task) {
 
 export class Actions {
   /** The texts of the deployment form. They stay in memory only, because they may have secrets. */
-  draft = { app: "", compose: "", variables: "", isEdit: false };
+  draft = { app: "", compose: "", version: "", variables: "", isEdit: false };
   #tasks = [];
   /** Counts this page's own changes. The response to a poll from before one is out of date. */
   #changeCount = 0;
@@ -111,8 +111,8 @@ export class Actions {
   }
 
   /** Open the deployment form with an app's file, or empty. */
-  edit(app = "", compose = "") {
-    this.draft = { app, compose, variables: "", isEdit: app !== "" };
+  edit(app = "", compose = "", version = "") {
+    this.draft = { app, compose, version, variables: "", isEdit: app !== "" };
     location.hash = "#/deploy";
   }
 

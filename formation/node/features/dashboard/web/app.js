@@ -65,7 +65,7 @@ function servicePanel({ model, app, details, act, button }) {
     ]);
   };
   const states = services.map((vm) => app.vms[vm.vm_id].text);
-  const { clone, compose } = details ?? {};
+  const { clone, compose, version } = details ?? {};
   return section(
     "services",
     "Services",
@@ -75,7 +75,7 @@ function servicePanel({ model, app, details, act, button }) {
     h("div.buttons", { key: "buttons" }, [
       states.some((state) => state !== "stopped") && [button("Restart", "restart"), button("Stop", "stop")],
       states.some((state) => state === "stopped" || state === "failed") && button("Start", "start"),
-      compose && h("button.button", { key: "edit", onclick: () => act.edit(app.name, compose) }, "Edit"),
+      compose && h("button.button", { key: "edit", onclick: () => act.edit(app.name, compose, version) }, "Edit"),
       clone && button("Remove", "remove"),
     ]),
     graphs(app.use),
