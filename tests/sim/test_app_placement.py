@@ -48,6 +48,8 @@ def test_an_app_with_a_local_port_starts_where_it_is_deployed(vm):
         for number, name in enumerate(NAMES[:4]):
             ports = [f"127.0.0.1:{19_300 + number}:{PORT}"]
             assert (await deploy(world, user, do, name, at=1, vm=vm, ports=ports))[0] == {"n1"}
+        app_vms = [each.spec for each in world[0].state.view.vms() if each.spec.is_app_vm]
+        assert [spec.failover_s for spec in app_vms] == [0] * (4 if vm == "shared" else 0)
         await world.client(1).post("/v1/cordon", b'{"cordon": "cordoned"}')
         nodes, notes = await deploy(world, user, do, "late", at=1, vm=vm, ports=[f"127.0.0.1:19310:{PORT}"])
         assert (nodes, any("its ports on 127.0.0.1 will be on n0" in note for note in notes)) == ({"n0"}, True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -22,6 +22,7 @@ from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, NotFoundError
 from formation.core.event.apps import AppReleased, release_event
 from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
+from formation.core.spec import VmSpec
 from formation.core.spec.app_vm import named_disks, with_containers
 from formation.core.spec.mirrors import with_mirror
 
@@ -105,9 +106,15 @@ def _grouped(
     if has_mirror and len(spec.volumes) < APP_VM_VOLUME_COUNT_MAX:
         spec = with_containers(with_mirror(base.spec), list(containers.values()), disks)
     has_data = spec.volumes or spec.shares or any(each.has_attachments for each in containers.values())
-    if has_data and "failover_s" not in app.app_vm.fields:
+    if (has_data or _stays_for_local_ports(containers.values(), before)) and "failover_s" not in app.app_vm.fields:
         spec = replace(spec, failover_s=0, when_cut_off=None)
     return [replace(base, spec=spec), *found.values()], untouched
+
+
+def _stays_for_local_ports(containers: Iterable[VmSpec], before: Collection[VmSpec]) -> bool:
+    """A port on 127.0.0.1 serves a program of this machine. An app that had both such a port and failover keeps them."""
+    had_failover = any(spec.local_ports for spec in before) and any(spec.is_app_vm and spec.failover_s for spec in before)
+    return any(spec.local_ports for spec in containers) and not had_failover
 
 
 def target_of_release(release: AppRelease, observed: Observed, *, untouched: Collection[str] = ()) -> Target:
