@@ -106,12 +106,12 @@ class ImageCollector:
                 await self._remove_outdated()
 
     async def _remove_outdated(self) -> None:
-        if not (unattended := await trio.to_thread.run_sync(note_unattended, self._images.root, self.uses())):
-            return
-        found = await trio.to_thread.run_sync(self._store.scan)
-        unneeded = plan_removal(self.uses(), hold_max=Protection.NONE, wanted_bytes=None)
-        if going := tuple(image for image in unneeded if image.digest in unattended):
-            await self._remove(going, found, Scope.REMOVED)
+        images = self.uses()
+        unattended = await trio.to_thread.run_sync(note_unattended, self._images.root, images)
+        if _unneeded(images, unattended):
+            found = await trio.to_thread.run_sync(self._store.scan)
+            # An image may have come into use during the scan.
+            await self._remove(_unneeded(self.uses(), unattended), found, Scope.REMOVED)
 
     async def _evict(self, scope: Scope, *, removed: Sequence[Path] = (), is_dry: bool = False) -> Eviction:
         async with self._evicting:
@@ -289,3 +289,7 @@ class ImageCollector:
             if images or evicted.freed_bytes:
                 log.info("images.removed", images=[image.digest for image in images], freed_bytes=evicted.freed_bytes)
         return RemovalResult(images=images, freed_bytes=evicted.freed_bytes, busy_caches=evicted.busy)
+
+
+def _unneeded(images: Sequence[ImageUse], among: Collection[Digest]) -> tuple[ImageUse, ...]:
+    return tuple(each for each in plan_removal(images, hold_max=Protection.NONE, wanted_bytes=None) if each.digest in among)
