@@ -18,6 +18,7 @@ import hashlib
 import io
 import os
 import secrets
+import shlex
 import shutil
 import threading
 import time
@@ -50,6 +51,13 @@ PUID={USER_ID}
 PGID={USER_ID}
 DB_PASSWORD=open-sesame
 """
+_ADD_TOKEN = (
+    "psql",
+    "-U",
+    "miniflux",
+    "-c",
+    f"INSERT INTO api_keys (user_id, token, description) VALUES (1, '{FEEDS_TOKEN}', '')",
+)
 _CREATE_WIKI = f"""
     export USER={LOGIN[0]} HOME=/tmp
     fossil init /tmp/wiki.fossil
@@ -86,9 +94,15 @@ class Home:
     def deploy(self) -> None:
         for name in PROJECTS:
             self.server.formation("up", "--yes", cwd=self.projects / name)
-        statement = f"INSERT INTO api_keys (user_id, token, description) VALUES (1, '{FEEDS_TOKEN}', 'laptop')"
-        self.server.formation("vm", "exec", "database-postgres", "--", "psql", "-U", "miniflux", "-c", statement)
+        self.server.formation("vm", "exec", "database-postgres", "--", *_ADD_TOKEN)
         self.server.formation("backup", "target", "add", "usb", self.usb)
+
+    def deploy_in_docker(self) -> None:
+        self.lan.stack.enter_context(self.server.running_docker())
+        self.server.run("docker network create proxy; docker network create database")
+        for name in PROJECTS:
+            self.server.run("docker compose up -d --wait", cwd=self.projects / name)
+        self.server.run(f"docker exec postgres {shlex.join(_ADD_TOKEN)}")
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -181,12 +195,12 @@ class Home:
 
 
 @contextmanager
-def running_home() -> Iterator[Home]:
+def running_home(deploy: Callable[[Home], None] = Home.deploy) -> Iterator[Home]:
     """Yield the deployed home, under its writers."""
     with home_lan() as lan:
         home = Home(lan)
         try:
-            home.deploy()
+            deploy(home)
             with home.writing():
                 home.drop_torrent()
                 home.check()
