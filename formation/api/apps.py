@@ -56,6 +56,8 @@ class NodePorts(TypedDict):
     ports: list[NodePort]
     foreign_ports: list[str]
     """The ports that other programs of the host have, such as `80/tcp`. Only the node's admins see them."""
+    home_addresses: NotRequired[dict[str, str]]
+    """By owner, the home addresses that some node holds."""
 
 
 class CheckedNode(TypedDict):

@@ -5,6 +5,7 @@ from typing import NotRequired, TypedDict
 
 from formation.api import Operation
 from formation.api.backups import ShownDrill
+from formation.api.home_address import ShownHomeAddress
 from formation.api.records import AccountRecordJson, NodeRecordJson, ResourcesJson
 
 # A node that is unreachable for less than this may just be restarting, while its VMs keep running.
@@ -189,6 +190,7 @@ class Status(TypedDict):
     """The ids of the VMs that wait for an unreachable node, each with the name of that node."""
     sole_backups: NotRequired[list[SoleBackup]]
     drills: NotRequired[list[ShownDrill]]
+    home_addresses: NotRequired[list[ShownHomeAddress]]
     warnings: Sequence[Trouble]
 
 

@@ -24,6 +24,7 @@ import trio
 from formation.core.errors import ConflictError, FormationError, HostError, UsageError
 from formation.core.files.departure import DEPARTURE_FILE_NAME
 from formation.core.linux.heap import tune_allocator
+from formation.net.home_address.kernel import KernelAddresses
 from formation.net.host.cleanup import remove_end, unused_ends
 from formation.net.ingress.haproxy.process import stop_all
 from formation.node.identity import prepare_data_dir
@@ -99,7 +100,7 @@ async def _serve(node: Node, supervisor: Supervisor, on_ready: Callable[[Node], 
 
 
 async def end_guests(settings: NodeSettings) -> Ends:
-    """Shut down the guests and the HAProxy that a stopped node has left running.
+    """Shut down the guests and the HAProxy that a stopped node has left running, and give up its home address.
 
     Raises:
       ConflictError: the node is running.
@@ -117,6 +118,8 @@ async def end_guests(settings: NodeSettings) -> Ends:
         with contextlib.suppress(HostError):
             for unused in unused_ends() if os.geteuid() == 0 else ():
                 remove_end(unused.name)
+        with contextlib.suppress(HostError):
+            await KernelAddresses(settings.data_dir).drop_others()
         return ends
 
 

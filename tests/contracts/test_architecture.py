@@ -61,7 +61,7 @@ OTHER_PURE = """
     node/features/docker_api/log_frames
     node/features/docker_api/query node/features/docker_api/visibility
     net/config/visitors net/config/visitor_rules core/spec/visitors
-    net/routed/table net/lan/choice net/lan/rules net/containers/lan_plan
+    net/home_address/choice net/home_address/election net/routed/table net/lan/choice net/lan/rules net/containers/lan_plan
     p2p/discovery/mdns_wire p2p/kad/address_filter p2p/kad/lookup p2p/kad/providers p2p/kad/routing_table p2p/kad/wire
     p2p/libp2p/yamux p2p/limits/backoff p2p/limits/connections p2p/limits/rate p2p/limits/seen_cache p2p/nat/reachability
     p2p/nat/reservations p2p/peers/address_book p2p/peers/table p2p/router/traffic p2p/score p2p/wire/frames

@@ -19,6 +19,7 @@ WORK = "it records work or data of this machine, and no decision of an owner"
 OWNER_SETTINGS = {
     Kind.ACCESS: "allowed",
     Kind.DESTINATION: "destinations",
+    Kind.HOME_ADDRESS: "home_address",
     Kind.LOGIN: "logins",
     Kind.DASHBOARD: "it is the address of one machine's dashboard",
     Kind.NOTICE: WORK,

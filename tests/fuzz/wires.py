@@ -32,6 +32,8 @@ from formation.core.model.peer_address import parse_peer_addresses
 from formation.core.model.vm_networks import Network, invite_device, read_statement
 from formation.core.model.workload.docker_names import read_names
 from formation.core.model.workload.host.relayed_ports import RelayedPorts
+from formation.net.home_address.election import Rank
+from formation.net.home_address.election import Report as HomeReport
 from formation.net.ingress.challenge_sharing import SharedChallenge
 from formation.net.ingress.haproxy.plan import Wanted, server_commands
 from formation.net.ingress.haproxy.statistics import parse_statistics
@@ -42,6 +44,7 @@ from formation.net.nat.wire import PairGrant, PairRequest, StreamRequest
 from formation.node.features.apps.port_checks import PortCheck
 from formation.node.features.cluster.invitation_api import InvitationRequest
 from formation.node.features.cluster.join_wire import JoinRequest, JoinResponse
+from formation.node.features.home_address.service import Message as HomeMessage
 from formation.node.http.event_query import parse_event_query
 from formation.p2p.libp2p import yamux
 from formation.p2p.libp2p.gossipsub import take_rpcs
@@ -187,6 +190,10 @@ WIRES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     "port check": (
         struct_of(PortCheck),
         (encode(PortCheck(ports=(RelayedPorts(transport="udp", host_port=53, guest_port=53, count=2, address="10.0.0.1"),))),),
+    ),
+    "home address report": (
+        struct_of(HomeMessage),
+        (encode(HomeMessage(account="did:key:z6", address="192.168.1.250", report=HomeReport(mac="02:00", rank=Rank()))),),
     ),
     "PROXY header": (refusing(parse_header, ValueError), (b"PROXY TCP4 203.0.113.7 10.0.0.1 4000 443\r\nhello",)),
     "ingress stream": (struct_of(GuestPort), (encode(GuestPort("vm-a", 80)),)),

@@ -20,6 +20,8 @@ from formation.core.model.join_token import JoinToken, Member
 from formation.core.model.secret import Secret, Secrets, encode_secrets
 from formation.core.model.workload.runs import RunLogChunk
 from formation.core.model.workload.use import VmUse
+from formation.net.home_address.election import Rank
+from formation.net.home_address.election import Report as HomeReport
 from formation.net.ingress.challenge_sharing import SharedChallenge
 from formation.net.ingress.tunnel import GuestPort
 from formation.net.nat.wire import (
@@ -36,6 +38,7 @@ from formation.net.rotation.wire import Drain, Drained, Rotation, Watch
 from formation.node.features.apps.routing import RoutingRequest, RoutingResponse
 from formation.node.features.cluster.join_wire import JoinRequest, JoinResponse
 from formation.node.features.guest.attach import AttachRequest, RunLogRequest, TimedRequest
+from formation.node.features.home_address.service import Message as HomeMessage
 from formation.node.features.images.relay import WorkRequest
 from formation.node.features.vms.migrate import MigratePermit
 from formation.node.features.volumes.disks import DiskPermit
@@ -158,6 +161,12 @@ GOLDEN = {
         "83" + "63612e62" + "7842" + "74" * 22 + "2e" + "6b" * 43 + "80",
     ),
     "progress_request": (encode(ProgressRequest(b"p", "a")), "82" + "4170" + "6161"),
+    "home_message": (
+        encode(HomeMessage(account="a", address="10.0.0.9", report=HomeReport(mac="02:05", rank=Rank(), is_holding=True))),
+        "a3667265706f7274a4636d61636530323a30356472616e6ba56869735f7769726564f56a69735f61745f686f6d65f56a69735f73746179696e67f5"
+        "6f6f70656e5f706f72745f636f756e7400706c6f63616c5f706f72745f636f756e7400686f62737461636c65606a69735f686f6c64696e67f5"
+        "676163636f756e74616167616464726573736831302e302e302e39",
+    ),
     "routing_request": (encode(RoutingRequest("a")), "81" + "6161"),
     "routing_response": (encode(RoutingResponse(True)), "81" + "f5"),
     "rotation_drain": (encode(Drain("b", 7, False)), "83" + "6162" + "07" + "f4"),

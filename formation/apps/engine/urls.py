@@ -131,6 +131,7 @@ def _ports(
     if vm["phase"] != "running":
         return
     is_on_node = vm["placement"] is not None and vm["placement"]["node_id"] == node["node_id"]
+    home = node.get("home_addresses", {}).get(vm["owner"], "")
     known = {(each["transport"], each["port"]): each for each in served if not each.get("bound_address")}
     public = {(guest, transport): host for guest, transport, host in spec["publish"]}
     for guest, transport, host in vm["status"]["ports"]:
@@ -148,6 +149,9 @@ def _ports(
                 problems += _tunnel(login, transport, host)
                 if node["is_hidden"]:
                     problems.append(_HIDDEN)
+        elif home and port is not None and not port["problem"] and client_host in ("", node["address"]):
+            # A client that reaches the node in another way may not be on its LAN.
+            address = home
         elif is_served and client_host and node["is_detected"] and not (login and _is_loopback(client_host)):
             address = client_host
         if port is not None and port["problem"]:
@@ -158,7 +162,7 @@ def _ports(
             name = f"{port['local_name']}:{host}"
         yield Endpoint(service, _port_url(address, guest, transport, host), "; ".join(problems), name)
     relayed = relayed_ports_of(vm)
-    yield from (_relayed_endpoint(service, each, served, node) for each in relayed)
+    yield from (_relayed_endpoint(service, each, served, node, home) for each in relayed)
     assigned = {(guest, transport): host for guest, transport, host in vm["status"].get("local_ports") or ()}
     for guest, transport, host in spec.get("local_ports") or ():
         # A free port may exist only for the node's relay.
@@ -192,7 +196,9 @@ def relayed_ports_of(vm: ShownVm) -> list[RelayedPortsJson]:
     return options.get("relayed_ports", []) if options else []
 
 
-def _relayed_endpoint(service: str, ports: RelayedPortsJson, served: Sequence[NodePort], node: NodePorts) -> Endpoint:
+def _relayed_endpoint(
+    service: str, ports: RelayedPortsJson, served: Sequence[NodePort], node: NodePorts, home: str
+) -> Endpoint:
     address, transport, first = ports.get("address", ""), ports["transport"], ports["host_port"]
     numbers = range(first, first + ports.get("count", 1))
     alike = (each for each in served if (each.get("bound_address"), each["transport"]) == (address, transport))
@@ -200,9 +206,11 @@ def _relayed_endpoint(service: str, ports: RelayedPortsJson, served: Sequence[No
     remarks = [f"up to port {numbers[-1]}"] if len(numbers) > 1 else []
     if failed := next((each for each in found if each["problem"]), None):
         remarks.append(f"port {failed['port']} is not open on {node['name']}, because {failed['problem']}")
-    elif address and not found:
+    elif address not in ("", home) and not found:
         remarks.append(f"only on a node with that address, which {node['name']} lacks")
-    return Endpoint(service, _port_url(address or node["address"], ports["guest_port"], transport, first), "; ".join(remarks))
+    return Endpoint(
+        service, _port_url(address or home or node["address"], ports["guest_port"], transport, first), "; ".join(remarks)
+    )
 
 
 def _tunnel(login: str, transport: str, port: int) -> list[str]:

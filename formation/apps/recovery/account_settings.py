@@ -10,6 +10,7 @@ from msgspec.structs import asdict
 
 from formation.api.accounts import LIST_CLAIMS
 from formation.api.dns import ADD_DOMAIN, GET_INGRESS
+from formation.api.home_address import GET_HOME_ADDRESS, SET_HOME_ADDRESS
 from formation.api.host import ADD_DESTINATION, LIST_DESTINATIONS
 from formation.api.vms import LIST_VMS
 from formation.apps.backups.catalog import Source
@@ -18,7 +19,7 @@ from formation.backup.target.location import Access
 from formation.backup.target.record import SavedTarget
 from formation.client.backups.targets import Targets
 from formation.client.intents import Account, claim_node
-from formation.core.errors import DeniedError, NotFoundError
+from formation.core.errors import DeniedError, NotFoundError, UnavailableError
 from formation.core.event import ClaimMade
 from formation.core.model.recovery import ACCOUNT, Part
 from formation.core.model.saved_settings import SavedDestination, SavedDomain, SavedSettings
@@ -46,6 +47,9 @@ def missing_settings(
     """Yield the steps. Targets come after the other settings, because their first backups start at once."""
     if _missing_values(account, saved) or _missing_claims(account, saved):
         yield Setting(Part.SETTINGS, ACCOUNT, "networks, names and values", partial(_restore_names, saved))
+    if saved.home_address and not _has_home_address(account):
+        details = "this machine then answers at it on the LAN"
+        yield Setting(Part.HOME_ADDRESS, saved.home_address, details, partial(_set_home_address, saved.home_address))
     present = _destination_names(account)
     for destination in (each for each in saved.destinations if each.name not in present):
         yield Setting(Part.DESTINATION, destination.name, "", partial(_add_destination, destination))
@@ -97,6 +101,21 @@ def _restore_names(saved: SavedSettings, account: Account) -> None:
     # A name may be below the account's handle.
     for claim_id, note in sorted(_missing_claims(account, saved).items()):
         account.submit(ClaimMade(ttl_ms=0, note=note), claim_id)
+
+
+def _has_home_address(account: Account) -> bool:
+    try:
+        return bool(account.api.fetch(GET_HOME_ADDRESS, account.account_id)["address"])
+    except DeniedError:
+        # The account does not own the node yet.
+        return False
+
+
+def _set_home_address(address: str, account: Account) -> None:
+    claim_node(account.api, account.signer)
+    shown = account.api.post(SET_HOME_ADDRESS, account.account_id, body={"address": address})
+    if not shown["holder"]:
+        raise UnavailableError(shown["problem"] or "no machine holds it", hint=shown["hint"])
 
 
 def _destination_names(account: Account) -> set[str]:

@@ -45,6 +45,8 @@ class SavedHome:
         yield from ((Part.TARGET, each.name) for each in self.targets)
         yield from ((Part.DESTINATION, each.name) for each in saved.destinations)
         yield from ((Part.DOMAIN, each.name) for each in saved.domains)
+        if saved.home_address:
+            yield Part.HOME_ADDRESS, saved.home_address
         yield from ((Part.DEVICE, name) for name in saved.devices)
         yield from ((Part.VM, name) for name in saved.other_vms)
 

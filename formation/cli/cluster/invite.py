@@ -21,6 +21,7 @@ from formation.api.cluster import (
     ShownInvitation,
 )
 from formation.api.node import GET_STATUS
+from formation.cli.actions.home_address import offer_home_address
 from formation.cli.actions.ownership import claim_node
 from formation.cli.cluster.audience import audience_of
 from formation.cli.cluster.network import group
@@ -136,6 +137,8 @@ def invite(
         else "That machine cannot manage or recover your apps. If it is your own, invite it with --same-owner instead."
     )
     cli.out.remark(f"\n{audience.text}" if cli.out.is_for_people else audience.text)
+    if same_owner and signer is not None:
+        offer_home_address(cli, signer.account_id)
 
 
 def _with_account_key(cli: Cli, token: JoinToken) -> JoinToken:

@@ -76,7 +76,8 @@ SECTIONS = {
         "folder": _entry("Offer this machine's directories to apps.", "backups.folders"),
         "disk": _entry("Manage retained disks.", "vms.disk"),
         "net": _entry(
-            "Manage VM networks, ingress and connectivity.", "net.check net.path net.networks net.ingress net.devices"
+            "Manage VM networks, ingress and connectivity.",
+            "net.check net.path net.networks net.home_address net.ingress net.devices",
         ),
         "dns": _entry("Look up and configure DNS names.", "net.dns"),
         "value": _entry("Manage an account's key-value data.", "account.value"),

@@ -9,6 +9,7 @@ import typer
 
 from formation.api.node import GET_STATUS, Status, VoterSummary, for_people
 from formation.api.records import ResourcesJson
+from formation.cli.actions.home_address import home_address_text
 from formation.cli.framework.command import command, root
 from formation.cli.framework.context import Cli
 from formation.cli.framework.key_warnings import print_key_warning
@@ -159,6 +160,7 @@ STATUS_FIELDS: tuple[Column[Status], ...] = (
     Column("Voters", lambda s: "\n".join(map(_voter, s["state"]["voters"]))),
     Column("State", _state),
     Column("Peers", _peers, style=lambda s: "red" if _peers(s).startswith("CUT OFF") else ""),
+    Column("Address", lambda s: "\n".join(map(home_address_text, s.get("home_addresses", ())))),
     Column("Host", _host),
     Column("VMs", _vms),
     Column("Restores", _restores),

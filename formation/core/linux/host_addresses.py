@@ -9,6 +9,7 @@ import contextlib
 import fcntl
 import socket
 import struct
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface
@@ -17,12 +18,14 @@ from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface
 SETTLE_S = 0.5
 # A host with many bridges or aliases would fill every list with addresses that no peer can reach.
 ADDRESS_COUNT_MAX = 64
+HOME_METRIC_PREFIX = 0x666D
+"""The upper half of the metric of a home address, which is not the machine's own."""
 _RECEIVE_SIZE_BYTES = 64 * 1024
 _NEW_ADDRESS, _GET_ADDRESS, _DUMP_REQUEST = 20, 22, 0x301
 # RTMGRP_LINK, and RTMGRP_IFADDR and RTMGRP_ROUTE of both families.
 _GROUPS = 0x1 | 0x10 | 0x40 | 0x100 | 0x400
 _HEADER, _ADDRESS, _ATTRIBUTE = struct.Struct("=IHH8x"), struct.Struct("=BBBxI"), struct.Struct("=HH")
-_IFA_ADDRESS, _IFA_LOCAL = 1, 2
+_IFA_ADDRESS, _IFA_LOCAL, _IFA_METRIC = 1, 2, 9
 # IFA_F_TEMPORARY, IFA_F_DADFAILED, IFA_F_DEPRECATED and IFA_F_TENTATIVE.
 _UNFIT_IPV6 = 0x01 | 0x08 | 0x20 | 0x40
 _GET_FLAGS, _FLAGS = 0x8913, struct.Struct("16sH22x")
@@ -49,7 +52,7 @@ class HostAddress:
 def host_addresses() -> tuple[HostAddress, ...]:
     """Return the lasting addresses of the interfaces that have a carrier, those of the default routes first.
 
-    Loopback, IPv6 link-local and IPv6 privacy addresses are left out. The result is empty if the kernel does not tell.
+    Loopback, IPv6 link-local, IPv6 privacy and home addresses are left out. The result is empty if the kernel does not tell.
     """
     try:
         found = [each for message in _dump() if (each := _parse(message)) is not None]
@@ -146,6 +149,8 @@ def _parse(message: bytes) -> HostAddress | None:
     # On a point-to-point link, IFA_ADDRESS is the other end.
     ip = ip_address(attributes.get(_IFA_LOCAL) or attributes[_IFA_ADDRESS])
     if ip.is_loopback or (ip.version == 6 and (ip.is_link_local or flags & _UNFIT_IPV6)):
+        return None
+    if int.from_bytes(attributes.get(_IFA_METRIC, b""), sys.byteorder) >> 16 == HOME_METRIC_PREFIX:
         return None
     link = _link_flags(index)
     if not link & _IS_RUNNING:

@@ -23,6 +23,7 @@ class Part(StrEnum):
     TARGET = "backup target"
     DESTINATION = "notification destination"
     DOMAIN = "domain"
+    HOME_ADDRESS = "home address"
     DEVICE = "VPN device"
     VM = "VM"
 

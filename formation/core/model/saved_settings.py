@@ -61,6 +61,7 @@ class SavedSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The note of each of its lasting claims, such as a DNS name, by `SPACE/KEY`."""
     destinations: tuple[SavedDestination, ...] = ()
     domains: tuple[SavedDomain, ...] = ()
+    home_address: str = ""
 
     # What the account had, but no backup can bring back.
     devices: tuple[str, ...] = ()

@@ -27,6 +27,7 @@ class Uplink:
 
     name: str
     index: int
+    mac: str = ""
     mtu: int = 1500
     has_carrier: bool = True
     is_wireless: bool = False
@@ -62,9 +63,14 @@ def link_mac(record: VmRecord, position: int) -> str:
     return lan_options(record.spec).links[position].mac or "02:" + blake2b(identity.encode(), digest_size=5).digest().hex(":")
 
 
+def outward_uplinks(uplinks: Sequence[Uplink]) -> list[Uplink]:
+    """Return the interfaces that may lead to other machines."""
+    return [each for each in uplinks if each.gateway or not each.name.startswith(_INTERNAL_PREFIXES)]
+
+
 def choose_uplink(link: LanLink, uplinks: Sequence[Uplink]) -> Uplink:
     """Return the interface for a link, or raise `HostError` with the reason why this host cannot have it."""
-    uplink = _find_uplink(link, [each for each in uplinks if each.gateway or not each.name.startswith(_INTERNAL_PREFIXES)])
+    uplink = _find_uplink(link, outward_uplinks(uplinks))
     if uplink.is_wireless:
         raise HostError(f"{uplink.name} is on Wi-Fi, which carries only one address per device", hint=_MOVE_HINT)
     if not uplink.has_carrier:

@@ -56,6 +56,7 @@ async def read_uplinks() -> list[Uplink]:
         uplink = Uplink(
             name=name,
             index=index,
+            mac=attributes.get(_MAC, b"").hex(":"),
             mtu=_NUMBER.unpack(attributes[_MTU])[0],
             has_carrier=bool(flags & _IS_RUNNING),
             is_wireless=_is_wireless(name),

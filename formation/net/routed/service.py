@@ -65,6 +65,9 @@ class Owners(Protocol):
     def nodes(self, account: str) -> list[NodeId]:
         """Return this node and the other members that one of them is known to own."""
 
+    def home_address(self, account: str) -> str:
+        """Return the home address of one of them; empty if it has none."""
+
     def ownership(self, account: str) -> Ownership:
         """Return the proof that one of them owns this node."""
 

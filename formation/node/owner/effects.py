@@ -16,6 +16,7 @@ class Effect(Enum):
     """Each has a clause for one name, and one for several. The worst is first."""
 
     UNAVAILABLE = "{} is unavailable", "{} are unavailable"
+    NO_ADDRESS = "your home address {} does not answer", "the home addresses {} do not answer"
     CLOSED_PORT = "a port of {} is closed", "ports of {} are closed"
     MOVED = "{} has moved and may lack its latest writes", "{} have moved and may lack their latest writes"
     NO_BACKUP = "{} gets no backups", "{} get no backups"

@@ -28,6 +28,7 @@ class Kind(StrEnum):
     ACCESS = "access"
     DASHBOARD = "dashboard"
     DESTINATION = "destination"
+    HOME_ADDRESS = "home_address"
     LOGIN = "login"
     NOTICE = "notice"
 

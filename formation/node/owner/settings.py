@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
+from ipaddress import IPv4Address
 from pathlib import Path
 
 import msgspec
@@ -33,7 +34,8 @@ from formation.state.service import StateService
 
 PROTOCOL = "/formation/owner-settings/1"
 FILE_NAME = "owner-settings.json"
-# Five kinds of settings at their limits.
+HOME_ADDRESS_NAME = "ipv4"
+# All kinds of settings at their limits.
 MESSAGE_SIZE_MAX_BYTES = 1024 * 1024
 # Two round trips and a synchronous write.
 EXCHANGE_TIMEOUT_S = 8.0
@@ -105,6 +107,12 @@ class OwnerSettings:
     def get(self, account: str, kind: Kind) -> dict[str, bytes]:
         """Return an account's documents of one kind, by name."""
         return values_of(self._owners[account].entries, kind) if account in self.accounts() else {}
+
+    def home_address(self, account: str) -> str:
+        """Return an account's home address; empty if it has none, or one that this version cannot read."""
+        with contextlib.suppress(ValueError):
+            return str(IPv4Address(self.get(account, Kind.HOME_ADDRESS).get(HOME_ADDRESS_NAME, b"").decode()))
+        return ""
 
     def nodes(self, account: str) -> list[NodeId]:
         """Return this node and the other members that an owner is known to own, sorted by id."""

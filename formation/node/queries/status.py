@@ -10,6 +10,7 @@ from typing import Any, cast
 import trio
 
 from formation import __version__
+from formation.api.home_address import ShownHomeAddress
 from formation.api.node import Host, Status, Trouble
 from formation.core.quorum import byzantine_count_max, offline_count_max
 from formation.node.queries.drills import list_drills
@@ -28,6 +29,7 @@ class StatusReport:
     vm_views: VmViews
     survey: Survey
     host_report: Callable[[], dict[str, Any]]
+    home_addresses: Callable[[str], list[ShownHomeAddress]]
     warnings: Callable[[str], list[Trouble]]
     """Returns a viewer's problems in all features, followed by their advice."""
 
@@ -90,5 +92,6 @@ class StatusReport:
             "stranded_vms": stranded_vms(local),
             "sole_backups": sole_backups(local.state.view, local.node_id, is_live=local.liveness.is_live),
             "drills": list_drills(local, viewer),
+            "home_addresses": self.home_addresses(viewer),
             "warnings": self.warnings(viewer),
         }

@@ -15,6 +15,7 @@ from formation.node.features.api.feature import api_feature
 from formation.node.features.backups.targets.service import BackupTargets
 from formation.node.features.dashboard.server import Dashboard
 from formation.node.features.guest.attach import Attach
+from formation.node.features.home_address.service import HomeAddresses
 from formation.node.features.images.relay import ImageRelay
 from formation.node.features.notifications.notifier import Notifier
 from formation.node.features.process.diagnostics import Diagnostics
@@ -131,6 +132,7 @@ def assemble(
     vm_views = VmViews(local=local, why=vmm.why, conditions=vmm.conditions, guests=vmm.guests, uses=vmm.uses, names=names)
     survey = Survey(p2p=p2p, routes=routes, state=state, mesh=network.mesh, is_ingress=settings.ingress.is_on)
     submitter = IntentSubmitter(local, vm_views, vmm.why, vmm.conditions, vmm.reservations, pack)
+    home_addresses = HomeAddresses(local, owners, network.routed)
     node = Node(
         settings=settings,
         key=key,
@@ -153,12 +155,18 @@ def assemble(
         relay=ImageRelay(local, owners),
         targets=BackupTargets(local, vmm.copies, vmm.disks, vmm.folders, pack),
         owners=owners,
+        home_addresses=home_addresses,
         workflows=WorkflowRunner(local, owners, submitter),
         notifier=notifier,
         dashboard=Dashboard(local),
         diagnostics=diagnostics,
         status=StatusReport(
-            local=local, vm_views=vm_views, survey=survey, host_report=vmm.host_report, warnings=diagnostics.warnings
+            local=local,
+            vm_views=vm_views,
+            survey=survey,
+            host_report=vmm.host_report,
+            home_addresses=home_addresses.list_for,
+            warnings=diagnostics.warnings,
         ),
     )
     for feature in list_features(node):

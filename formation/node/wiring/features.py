@@ -17,6 +17,7 @@ from formation.node.features.dns.feature import dns_feature
 from formation.node.features.docker_api.feature import docker_api_feature
 from formation.node.features.docker_api.readers import Readers
 from formation.node.features.guest.feature import guests_feature
+from formation.node.features.home_address.feature import home_address_feature
 from formation.node.features.images.feature import images_feature
 from formation.node.features.ingress.api import IngressApi
 from formation.node.features.ingress.feature import ingress_feature
@@ -45,7 +46,8 @@ def list_features(node: Node) -> list[Feature]:
     vm_views, survey, advertiser, submitter = node.vm_views, node.survey, node.advertiser, node.submitter
     zone, mesh, net, ingress, routed = network.dns.zone, network.mesh, network.net, network.ingress, network.routed
     imports = PointImports(local, vmm.copies, pack, submitter)
-    ingress_api, ports_api = IngressApi(ingress), PortsApi(local, net, routed, network.local_names)
+    ingress_api = IngressApi(ingress)
+    ports_api = PortsApi(local, net, routed, network.local_names, node.home_addresses.held)
     port_tests = PortTests(local, vm_views, zone, net, mesh, routed, survey, node.dial_backs, node.dashboard.sessions.ports)
     backups = BackupOverview(local, vmm.folders, node.targets)
     overview = OverviewApi(local, vm_views, node.status, ingress_api.get_ingress, ports_api.get_ports, backups)
@@ -71,6 +73,7 @@ def list_features(node: Node) -> list[Feature]:
         sharing_feature(local, vmm, advertiser),
         access_feature(local, owners, net, network.lan, routed, vmm.context.hypervisor, advertiser),
         ingress_feature(local, ingress, ingress_api, network.rotation, owners),
+        home_address_feature(local, routed, node.home_addresses),
         apps_feature(local, routed, network.local_names, ports_api, ingress, zone, survey, port_tests, vmm.gate),
         docker_api_feature(Readers(local, net, vmm, pack, owners)),
         workflows_feature(local, node.workflows),

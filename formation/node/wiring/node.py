@@ -13,6 +13,7 @@ from formation.node.features.api.app import Application, make_api, serve_forward
 from formation.node.features.backups.targets.service import BackupTargets
 from formation.node.features.dashboard.server import Dashboard
 from formation.node.features.guest.attach import Attach
+from formation.node.features.home_address.service import HomeAddresses
 from formation.node.features.images.relay import ImageRelay
 from formation.node.features.notifications.notifier import Notifier
 from formation.node.features.process.diagnostics import Diagnostics
@@ -61,6 +62,7 @@ class Node:
     relay: ImageRelay
     targets: BackupTargets
     owners: OwnerSettings
+    home_addresses: HomeAddresses
     workflows: WorkflowRunner
     notifier: Notifier
     diagnostics: Diagnostics

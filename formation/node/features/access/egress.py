@@ -75,6 +75,8 @@ class EgressKeeper:
 
     def _other_addresses(self, owner: str) -> Iterator[IPv4Address]:
         owners = self._routed.owners
+        if home := owners.home_address(owner):
+            yield IPv4Address(home)
         for node in map(self._local.state.view.node, owners.nodes(owner) if owner in owners.accounts() else ()):
             # It may be a hostname, or an IPv6 address.
             with suppress(ValueError):

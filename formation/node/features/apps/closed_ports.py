@@ -74,9 +74,12 @@ class ClosedPorts:
 
     def problems(self) -> Iterator[Problem]:
         """Yield one problem for each service that has such ports."""
+        owners = self._routed.owners
         by_service: dict[tuple[str, str, str], list[AppPort]] = {}
         for port in filter(self._closed.__contains__, self._routed.ports() if self._closed else ()):
-            by_service.setdefault((port.owner, port.app, port.service), []).append(port)
+            # A home address that no machine holds is a problem of its own.
+            if not (self._closed[port].may_be_absence and port.address and port.address == owners.home_address(port.owner)):
+                by_service.setdefault((port.owner, port.app, port.service), []).append(port)
         for (owner, app, service), ports in by_service.items():
             closure = self._closed[ports[0]]
             alike = (_as_relayed(port).host_text for port in ports if self._closed[port] == closure)

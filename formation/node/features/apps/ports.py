@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from formation.api.apps import GET_NODE_PORTS, NodePort, NodePorts
@@ -21,11 +22,19 @@ if TYPE_CHECKING:
 class PortsApi:
     """Handler for the route."""
 
-    def __init__(self, local: LocalNode, net: NetService, routed: RoutedPorts, local_names: LocalNames | None) -> None:
+    def __init__(
+        self,
+        local: LocalNode,
+        net: NetService,
+        routed: RoutedPorts,
+        local_names: LocalNames | None,
+        home_addresses: Callable[[], dict[str, str]],
+    ) -> None:
         self._local = local
         self._net = net
         self._routed = routed
         self._local_names = local_names
+        self._home_addresses = home_addresses
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -44,6 +53,7 @@ class PortsApi:
             is_routing=self._routed.is_on,
             ports=list(map(self._shown, self._routed.statuses())),
             foreign_ports=[f"{number}/{transport}" for transport, number in foreign],
+            home_addresses=self._home_addresses(),
         )
 
     def _shown(self, status: PortStatus) -> NodePort:

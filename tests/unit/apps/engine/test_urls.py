@@ -43,6 +43,13 @@ def test_the_url_is_that_of_the_node_where_up_ran():
     assert shown("attic", "192.168.1.11", port=PORT | {"is_local_name_taken": True})[1] == "shop.local is another device"
 
 
+def test_the_home_address_replaces_that_of_the_node_unless_the_client_is_elsewhere():
+    node = ATTIC | {"home_addresses": {"me": "192.168.1.250", "friend": "192.168.1.251"}}
+    assert shown("cellar", "192.168.1.12", node=node)[0] == "192.168.1.250"
+    assert shown("attic", "192.168.1.11", node=node, remote_host="192.168.1.11")[0] == "192.168.1.250"
+    assert shown("attic", "192.168.1.11", node=node, remote_host="100.100.1.2")[0] == "100.100.1.2"
+
+
 def test_a_url_that_works_only_elsewhere_says_where_and_why():
     closed = PORT | {"problem": "another process uses it"}
     assert shown("cellar", "192.168.1.12", port=closed) == ("192.168.1.12", "not on attic, because another process uses it")

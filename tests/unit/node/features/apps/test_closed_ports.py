@@ -15,6 +15,7 @@ from formation.net.routed import service
 from formation.net.routed.listeners import FREE_S_MIN
 from formation.node.features.apps import port_checks
 from formation.node.features.apps.closed_ports import CHECK_S
+from formation.node.features.home_address.home import Setting
 from tests.unit.node.features.vms.test_containers import Shop
 from tests.unit.node.features.vms.test_routed_ports import PORT, hosts, proof  # noqa: F401 - a fixture
 from tests.unit.node.nodes import USER, eventually
@@ -50,6 +51,13 @@ async def published_on(folder, addresses, address):
 async def shown(shop):
     await trio.sleep(2 * CHECK_S)
     return [(each["text"], each["hint"]) for each in for_people(shop[0].status.summary()["warnings"]) if "kind" in each]
+
+
+async def test_a_vacant_home_address_is_no_problem_of_its_ports(tmp_path, hosts):  # noqa: F811
+    async with published_on(tmp_path, hosts, LOST) as shop:
+        (account,) = shop[0].owners.accounts()
+        await shop[0].home_addresses.store(account, Setting(address=LOST, router_mac=""))
+        assert await shown(shop) == []
 
 
 async def test_a_port_whose_address_no_machine_has_is_a_problem_until_one_has_it(tmp_path, hosts, monkeypatch):  # noqa: F811

@@ -1,0 +1,1 @@
+"""The home address: its setting, the reports between an owner's nodes, and its API."""
