@@ -244,7 +244,7 @@ def test_an_app_answers_at_the_address_after_each_loss():
         wait_for(lambda: bool(address_problems(cellar)), what="the port that cellar lacks is a problem")
         assert f"{HOME} does not lead to shop (9000/tcp): on cellar" in address_problems(cellar)[0]
         foreign.close()
-        fetch = f"wget -qO- -T 5 http://{HOME}/"
+        fetch = f"timeout 5 wget -qO- http://{HOME}/"
         with single_holder(lan, "the return to the node that runs the app"):
             attic.start_node()
             wait_for(lambda: "REMOTE_ADDR" in run_in_app(attic, fetch), what="the app reaches the address", timeout_s=50)
