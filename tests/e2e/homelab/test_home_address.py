@@ -188,6 +188,26 @@ def test_one_machine_holds_the_address_through_faults():
         assert sum(has_address(node, address) for node in lan.nodes if node is not holder) == 1
 
 
+def test_a_machine_that_returns_after_a_recovery_leaves_the_address_alone():
+    with home_lan() as lan:
+        attic = lan.add_node("attic")
+        attic.formation("net", "address", HOME)
+        cellar = lan.add_node("cellar")
+        wait_for_standby(attic, cellar)
+        attic.unplug()
+        wait_for(lambda: holders(lan) == ["cellar"], what="cellar takes over", timeout_s=20)
+        cellar.formation("cluster", "recover", "--yes")
+        cellar.formation("status", "--wait", "2m")
+
+        with single_holder(lan, "the return") as gap_s:
+            attic.plug()
+            wait_for(lambda: "continued without it" in shown(attic)["problem"], what="attic learns of it", timeout_s=120)
+        assert gap_s[0] < 0.5
+        cellar.unplug()
+        time.sleep(12)
+        assert holders(lan) == []
+
+
 def check_ports(lan, *, has_bound):
     """A connected UDP socket accepts a reply only from the address that it has sent to."""
 
@@ -262,15 +282,6 @@ def test_an_app_answers_at_the_address_after_each_loss():
         cellar.formation("recover", "--yes")
         check_ports(lan, has_bound=True)
 
-        with single_holder(lan, "the lost machine's return after the recovery") as gap_s:
-            attic.plug()
-            attic.start_node()
-            wait_for(lambda: "successor" in attic.formation("status").stderr, what="attic learns of the recovery")
-            time.sleep(12)
-        assert gap_s[0] < 0.5
-        assert holders(lan) == ["cellar"]
-
-        lose(attic)
         lose(cellar)
         spare = lan.add_node("spare", key=words)
         done = spare.formation("recover", "--from", usb, "--yes")
