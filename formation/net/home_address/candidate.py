@@ -13,7 +13,18 @@ import trio
 from formation.core.errors import HostError
 from formation.net.home_address.arp import ArpSocket
 from formation.net.home_address.choice import Attachment, attachment_for
-from formation.net.home_address.election import PROBE_S, ROUND_S, Action, Election, Rank, Report, Round, lease_s, successors
+from formation.net.home_address.election import (
+    LEASE_S,
+    PROBE_S,
+    ROUND_S,
+    Action,
+    Election,
+    Rank,
+    Report,
+    Round,
+    lease_s,
+    successors,
+)
 from formation.net.home_address.kernel import KernelAddresses
 from formation.net.lan.devices import read_uplinks
 
@@ -68,9 +79,8 @@ class Candidate:
                 cause = exc.message if isinstance(exc, HostError) else f"its network interface has failed: {exc.strerror}"
                 self._publish(Report(obstacle="".join(each for each in cause if " " <= each <= "~")[:_OBSTACLE_LENGTH_MAX]))
                 self.user = ""
-            # If the machine's own address is new, the home address comes back behind it, as programs expect.
-            await self._kernel.drop(self._address)
-            await trio.sleep(ROUND_S)
+                await self._kernel.drop(self._address)
+                await trio.sleep(ROUND_S)
 
     async def _find_lan(self) -> tuple[Attachment, set[str]]:
         self._home.check_able()
@@ -86,6 +96,7 @@ class Candidate:
                 while True:
                     seen = await self._listen(arp, lan, own_macs, action)
                     if seen is None:
+                        await self._move_behind_own_address(lan)
                         return
                     action = election.step(seen)
                     await self._apply(action, arp, lan, seen)
@@ -96,6 +107,12 @@ class Candidate:
                         await self._kernel.drop(self._address)
                         arp.say_farewell()
                 raise
+
+    async def _move_behind_own_address(self, lan: Attachment) -> None:
+        """An interface's first address is the source of its multicasts, and DHCP adds a new one last."""
+        if (lan.uplink.index, self._address) in await self._kernel.held():
+            await self._kernel.drop(self._address)
+            await self._kernel.hold(lan.uplink.index, self._address, lease_s=LEASE_S)
 
     async def _listen(self, arp: ArpSocket, lan: Attachment, own_macs: set[str], action: Action) -> Round | None:
         started_s, is_holding = trio.current_time(), action in (Action.ANNOUNCE, Action.HOLD)

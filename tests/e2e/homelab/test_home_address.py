@@ -14,6 +14,7 @@ from unittest.mock import patch
 import pytest
 
 from formation.api.node import GET_STATUS
+from formation.net.home_address.candidate import CUT_OFF
 from formation.net.home_address.election import LEASE_S
 from tests.e2e.conftest import wait_for
 from tests.e2e.homelab.images import WHOAMI
@@ -117,7 +118,10 @@ def test_one_machine_holds_the_address_through_faults():
         attic.run(f"ip route replace default via {lan.router.address}")
         for destination in (lan.client.address, PUBLIC_ADDRESS):
             assert f"src {NETWORK}.31" in attic.run(f"ip route get {destination}")
-        time.sleep(3)
+        with single_holder(lan, "a new address of the machine") as gap_s:
+            time.sleep(4)
+        assert gap_s[0] < 0.5
+        assert f"src {attic.address}" in attic.run("ip route get 239.255.255.250")
         wait_for_holder(lan, attic)
         cellar = lan.add_node("cellar")
         wait_for_standby(attic, cellar)
@@ -138,12 +142,13 @@ def test_one_machine_holds_the_address_through_faults():
         cellar.start_node()
         wait_for_standby(attic, cellar)
 
-        # The carrier stays, and cellar has no quorum.
+        # The carrier stays, and cellar has no quorum. With ARP, the router would still answer on the bare port.
         with single_holder(lan, "a partition"):
-            lan.router.run("ip link set dev attic nomaster")
+            lan.router.run("ip link set dev attic nomaster arp off")
             wait_for_holder(lan, cellar)
+        assert CUT_OFF in attic.log.read_text()
         with single_holder(lan, "the former holder's return") as gap_s:
-            lan.router.run("ip link set dev attic master lan")
+            lan.router.run("ip link set dev attic master lan arp on")
             wait_for_standby(cellar, attic)
             time.sleep(12)
         assert gap_s[0] < 0.5
@@ -177,6 +182,7 @@ def test_one_machine_holds_the_address_through_faults():
             assert screen.status() == 0
 
         shed = lan.add_node("shed")
+        wait_for(lambda: bool(shed.client.fetch(GET_STATUS)["home_addresses"]), what="shed has the owner's settings")
         wait_for(lambda: len(shown(shed)["standbys"]) == 2, what="each machine takes part")
         (holder,) = filter(has_address, lan.nodes)
         with single_holder(lan, "the loss of one of three machines") as gap_s:
