@@ -47,6 +47,7 @@ from formation.core.errors import ConflictError, NotFoundError
 from formation.core.own_names import own_volume
 from formation.core.share import NODE_ID_LABEL, folder_share_name
 from formation.core.spec import Desired
+from formation.core.spec.mirrors import mirror_name, uses_folders
 from formation.core.units import format_names
 
 # A service's own files lie near the top of its folder.
@@ -203,7 +204,12 @@ def _check_data(session: AppSession, plan: HandoverPlan, services: Sequence[Serv
         if not (volume := plan.observed.volumes[name]).is_node_up:
             message = f"the volume {own_volume(name, plan.observed.origins)} is on {volume.node}, which is unreachable"
             findings.problems.append(Problem(message, "start that node, or restore the app from a backup first"))
-    if left := [own_volume(name, plan.observed.origins) for name in filled - copied]:
+    mirror = mirror_name(plan.app.name)
+    # A service starts only after its folders have got what a restore has put into their mirror.
+    has_folder_user = any(vm.spec.runs_in and uses_folders(vm.spec) and vm.has_booted for vm in plan.observed.members())
+    if mirror in filled and not has_folder_user:
+        findings.questions.append("Docker would use the host folders as they are, without any restore since the app last ran")
+    if left := [own_volume(name, plan.observed.origins) for name in filled - copied - {mirror}]:
         names = format_names(left, count_max=NAMED_COUNT_MAX)
         findings.questions.append(f"the data of {names} would stay behind, because Docker has no place for it in these files")
 

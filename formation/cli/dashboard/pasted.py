@@ -22,7 +22,8 @@ from formation.compose.names import app_label
 from formation.core.errors import FormationError, UsageError
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.os_errors import host_errors
-from formation.core.files.user_file import MissingFileError, decode_text, read_user_bytes
+from formation.core.files.text_file import decode_text
+from formation.core.files.user_file import MissingFileError, read_user_bytes
 
 FILE_SIZE_MAX_BYTES = 512 * 1024
 # A trial record has both files as JSON, in which one byte can take six.

@@ -70,7 +70,7 @@ class Watch:
 
     def _project_of(self, record: AppRecord) -> dict[str, Any]:
         """Return the form's text, and the list of the kept files. Only Compose files have their text; others may be secrets."""
-        digest = release_in_use(record.releases).project
+        digest = release_in_use(record.releases).project or ""
         if digest != self._digest:
             try:
                 session = AppSession(self._cloud.api, lambda: self._cloud.signer, self._app)
