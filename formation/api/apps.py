@@ -101,6 +101,14 @@ class OfferResult(TypedDict):
     """How the owners of files differ from Docker's; empty if they do not."""
 
 
+class ProxySite(TypedDict):
+    """A hostname in a service's labels, with a path that its route matches."""
+
+    vm_id: str
+    hostname: str
+    path: str
+
+
 class ShownFolder(TypedDict):
     """An offered folder."""
 
@@ -270,6 +278,7 @@ CHECK_PORTS = Operation("POST", "/v1/net/port-checks", list[CheckedNode])
 GET_NODE_PORTS = Operation("GET", "/v1/net/ports", NodePorts)
 # The node gives each member 6 s.
 GET_ROUTING = Operation("GET", "/v1/vms/{ref}/routing", Routing, timeout_s=30.0)
+LIST_PROXY_SITES = Operation("GET", "/v1/proxy-sites/{ref}", list[ProxySite])
 LIST_FOLDERS = Operation("GET", "/v1/folders", ShownFolders)
 LIST_REPLACED_FILES = Operation("GET", "/v1/folders/replaced", list[ReplacedFiles])
 OFFER_FOLDER = Operation("POST", "/v1/folders", OfferResult)

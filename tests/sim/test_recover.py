@@ -13,12 +13,14 @@ import trio
 
 from formation.api.dns import ADD_DOMAIN
 from formation.apps.backups import selection
-from formation.apps.recovery import home
-from formation.cli.vms.stranded_apps import AppRecovery
+from formation.apps.engine.session import AppSession
+from formation.apps.recovery import home, visits
+from formation.apps.recovery.stranded_apps import AppRecovery
 from formation.core.crypto.registry_login import AppLogins, Credentials
 from formation.core.errors import ConflictError, HostError
 from formation.core.event import ClaimMade
 from formation.core.model.workload.update_policy import UpdatePolicy
+from formation.core.units import MIB
 from formation.net.ingress import service as ingress
 from formation.net.ingress.domains import service as domains
 from formation.node.features.notifications.notifier import Destination
@@ -313,3 +315,48 @@ def test_yes_does_not_replace_data_with_a_far_smaller_backup(monkeypatch):
         assert not later & rows_of(world)
 
     play(story)
+
+
+def test_yes_does_not_replace_data_with_the_only_point_if_that_is_from_before_the_data_came(monkeypatch):
+    async def story(world, _, do):
+        await do(lambda cloud: cloud.apps.backup(APP))
+        later, volumes = await more_rows(world), AppSession.volumes
+        use = {"used_bytes": 400 * MIB, "stored_bytes": 410 * MIB}
+        monkeypatch.setattr(AppSession, "volumes", lambda session: [row | {"use": use} for row in volumes(session)])
+        with pytest.raises(ConflictError, match=r"far smaller volume .* against 400MiB now; nothing was changed"):
+            await do(lambda cloud: cloud.apps.restore(APP, yes=True))
+        assert later <= rows_of(world)
+
+    play(story)
+
+
+def test_a_hostname_in_a_label_is_tried_at_the_proxy_and_stays_a_problem_until_it_responds(tmp_path, monkeypatch):
+    plain = DB | {"volumes": []}
+    socket = "/var/run/docker.sock:/var/run/docker.sock:ro"
+    services = {
+        "traefik": plain | {"image": "example.org/traefik", "ports": ["443:443", "8080:8080"], "volumes": [socket]},
+        "wiki": plain | {"labels": {"traefik.http.routers.wiki.rule": "Host(`canary.example.org`)"}},
+        "idle": plain | {"labels": {"traefik.http.routers.idle.rule": "Host(`idle.example.org`)"}},
+    }
+    (tmp_path / "compose.yaml").write_text(json.dumps({"name": "site", "services": services}))
+    tried = []
+
+    def fail_for_hostnames(_, visit):
+        tried.append(visit)
+        return visits.Finding(visits.Result.SILENT if visit.origins else visits.Result.RESPONDS, "its proxy has no route")
+
+    async def story(world, run, do):
+        await do(lambda cloud: (cloud.apps.up(tmp_path, yes=True, environ={}), cloud.apps.stop("site", ["idle"])))
+        with monkeypatch.context() as patch:
+            patch.setattr(visits.Visitor, "visit", fail_for_hostnames)
+            status, _, messages = await run("recover")
+        assert (status, "site does not respond at https://canary.example.org/" in messages) == (1, True), messages
+        assert "idle of site was stopped, and stays so" in messages
+        assert {(each.service, origin.rpartition(":")[2]) for each in tried for origin in each.origins} == {("wiki", "443")}
+        await trio.sleep(90)
+        assert texts(world, "recovery") == ["the recovery has not brought back the URLs of site"]
+        assert not any(b"canary" in (each.value or b"") for each in world[0].state.view.values(USER.account_id))
+        status, output, messages = await run("recover")
+        assert (status, "https://canary.example.org/  responds" in output, texts(world, "recovery")) == (0, True, []), messages
+
+    on_new_machine(story, monkeypatch)

@@ -127,7 +127,13 @@ def _first_readable(given: Circumstances, choice: Choice) -> _Readable:
         adapted = adapt_services(recorded, given.observed, given.here, lost=lost)
         try:
             folders = plan_folder_restore(
-                session, found, adapted.services, given.observed, mode=options.folder_mode, salvages=options.salvages
+                session,
+                found,
+                adapted.services,
+                given.observed,
+                mode=options.folder_mode,
+                salvages=options.salvages,
+                libraries=(options.libraries or choice.libraries) if found.source is None else None,
             )
         except TARGET_FAILURES as exc:
             if not substitutes:

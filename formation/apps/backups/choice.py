@@ -23,7 +23,7 @@ from formation.client.intents import now_ms
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, NotFoundError, UnavailableError
 from formation.core.model.activity import restore_key
-from formation.core.units import format_names
+from formation.core.units import MIB, format_names
 
 _NAMED_COUNT_MAX = 8
 # How long an unfinished restore is resumed: long enough to repair a disk or a link.
@@ -72,9 +72,20 @@ class Finder:
             if not wanted.volumes or volume.name in wanted.full_names(self._session.name):
                 sizes_bytes = points.sizes_bytes(volume.name)
                 of_earlier = point_questions(volume, sizes_bytes, found.origins) if found.source is None else ()
-                for text in (*of_earlier, *present_losses(volume, sizes_bytes, found.origins)):
+                present_bytes = sizes_bytes[max(sizes_bytes)] if sizes_bytes else 0
+                if found.source is None:
+                    # A machine that is alone takes few points, so even the newest may be from before the data came.
+                    present_bytes = max(present_bytes, self._used_bytes(volume.name))
+                for text in (*of_earlier, *present_losses(volume, present_bytes, found.origins)):
                     choice.add_loss(text, wanted)
         return choice
+
+    def _used_bytes(self, volume: str) -> int:
+        """Return the size of a volume's files now, as far as its node reports it."""
+        for row in (each for each in self._session.volumes() if each["name"] == volume and each["is_node_up"]):
+            use = row.get("use")
+            return min(use["used_bytes"], use["stored_bytes"]) if use else row["used_mib"] * MIB
+        return 0
 
     def _choose(self, wanted: Wanted) -> Choice:
         selection = Selection(self._catalog, wanted, is_own=self._is_own, now_ms=now_ms())
@@ -82,9 +93,10 @@ class Finder:
         doubts = [*self._doubts, *selection.unreadable.values()]
         if point := self._better_point(wanted, choice, has_doubts=bool(doubts)):
             questions = [f"a newer backup may exist, but {doubt.message}" for doubt in doubts]
-            if choice and not wanted.volumes and has_snapshots(choice.found.backup):
-                questions.append(f"the cluster's points have no libraries; --at {time_text(choice.found.until_ms)} has them")
-            return Choice(point, questions=questions)
+            libraries = choice.found if choice and not wanted.volumes and has_snapshots(choice.found.backup) else None
+            if libraries is not None:
+                questions.append(f"the cluster's points have no libraries; --at {time_text(libraries.until_ms)} has them")
+            return Choice(point, libraries=libraries, questions=questions)
         if choice is None:
             raise self._nothing_found(wanted, doubts)
         if choice.objections:

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from formation.api import Operation
 from formation.api.apps import DEFER_FOLDER_TASK, LIST_FOLDERS, RUN_DEFERRED_FOLDER_TASK, FolderTaskLine
 from formation.apps.backups.catalog import Found
+from formation.apps.backups.present_folders import why_not_present
 from formation.apps.backups.selection import has_snapshots
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.session import AppSession
@@ -92,6 +93,8 @@ class FolderRestorePlan:
     steps: tuple[_Step, ...] = field(default=(), repr=False)
     offers: tuple[MountedFolder, ...] = ()
     """What the connected node would offer."""
+    present: tuple[MountedFolder, ...] = ()
+    """Those of them that its machine has already, and that no step restores."""
     included: tuple[str, ...] = ()
     """The shares of the folders that were being backed up."""
     kinds: Mapping[str, FolderKind] = field(default_factory=dict)
@@ -121,15 +124,17 @@ def plan_folder_restore(
     mode: str = "missing",
     salvages: bool = False,
     created: frozenset[str] = frozenset(),
+    libraries: Found | None = None,
 ) -> FolderRestorePlan:
     """Compare the folders of services that are fitted to this cluster with their backup. Nothing is changed.
 
     Args:
       created: that of an earlier plan for the same restore, whose staging may have created those folders since.
+      libraries: a backup at a target, for the folders that neither `found` nor the connected node's machine has.
     """
     if mode not in MODES:
         raise UsageError(f"{mode[:40]!r} is not a way to restore folders", hint=f"choose one of {', '.join(MODES)}")
-    planner = _Planner(session, found, observed, mode=mode, salvages=salvages)
+    planner = _Planner(session, found, observed, mode=mode, salvages=salvages, libraries=libraries)
     planner.created.update(created)
     folders = mounted_folders(replace(found.backup.release, services=tuple(services)), with_files=True)
     if mode == "overwrite" and folders and not planner.mirrored and not has_snapshots(found.backup):
@@ -146,6 +151,7 @@ def plan_folder_restore(
         # A folder comes before those inside it.
         steps=tuple(sorted(steps, key=lambda step: step.path)),
         offers=tuple(planner.offers),
+        present=tuple(planner.present),
         included=tuple(each.share for each in found.backup.folders if _was_included(each)),
         kinds=_recorded_kinds(found.backup.folders),
         created=frozenset(planner.created),
@@ -228,12 +234,16 @@ def _report_placed(result: FolderResult, report: Reporter, *, overwrites: bool, 
 
 
 class _Planner:
-    def __init__(self, session: AppSession, found: Found, observed: Observed, *, mode: str, salvages: bool) -> None:
+    def __init__(
+        self, session: AppSession, found: Found, observed: Observed, *, mode: str, salvages: bool, libraries: Found | None
+    ) -> None:
         self._session, self._found, self._observed, self._mode, self._salvages = session, found, observed, mode, salvages
+        self._libraries = libraries if libraries is not None and libraries.is_authentic and mode != "keep" else None
         self.questions: list[str] = []
         self.notes: list[str] = []
         self.steps: list[_Step] = []
         self.offers: list[MountedFolder] = []
+        self.present: list[MountedFolder] = []
         self.created: set[str] = set()
         self.lacking: dict[MountedFolder, str] = {}
         """The folders that the restore cannot provide, and why."""
@@ -244,7 +254,7 @@ class _Planner:
         """The shares of the folders of which the restored mirror may have a copy."""
 
     def add(self, folder: MountedFolder) -> None:
-        saved = self._saved(folder)
+        saved = self._saved(folder, self._found)
         if saved is not None and folder_share_name(PurePosixPath(saved.path)) == folder.share:
             folder = dataclasses.replace(folder, path=saved.path)
         access = self._observed.node_labels.get(folder.node_id, {}).get(share_label(folder.share, self._session.owner))
@@ -259,12 +269,9 @@ class _Planner:
         if is_whole or saved is None:
             self._take_from_mirror(folder, saved, is_offered=is_offered)
             return
-        newest = saved.snapshots[0]
-        amount = f"{format_count(newest.file_count, 'file')}, {format_size(newest.size_bytes)}"
-        self.notes.append(f"host folder {folder.path}: {amount}, read at {time_text(newest.started_ms)}")
-        self.questions += _doubts(folder.path, saved)
+        self._describe(folder, saved)
         if may_offer or access == access_label(is_read_only=False):
-            self._compare(folder, saved)
+            self._compare(folder, saved, self._found)
         else:
             self.questions.append(f"{folder.path} would not be restored, because its node offers it read-only")
         if not is_offered:
@@ -273,7 +280,13 @@ class _Planner:
     def check_none_lacking(self) -> None:
         if self.lacking:
             first, why = next(iter(self.lacking.items()))
-            raise self._not_offered(first, f"it {why}, and its node does not offer it", others=list(self.lacking)[1:])
+            raise self._not_offered(first, why, others=list(self.lacking)[1:])
+
+    def _describe(self, folder: MountedFolder, saved: SavedFolder) -> None:
+        newest = saved.snapshots[0]
+        amount = f"{format_count(newest.file_count, 'file')}, {format_size(newest.size_bytes)}"
+        self.notes.append(f"host folder {folder.path}: {amount}, read at {time_text(newest.started_ms)}")
+        self.questions += _doubts(folder.path, saved)
 
     def _is_wholly_mirrored(self, folder: MountedFolder, saved: SavedFolder | None) -> bool:
         """Whether the mirror has all of a folder. For a point of the cluster, only the folder's kind shows that."""
@@ -323,23 +336,15 @@ class _Planner:
         self.steps.append(_Step(path=folder.path, request=request, is_complete=is_complete))
         return result
 
-    def _mirrored_paths(self, saved: SavedFolder) -> tuple[str, ...]:
-        """Return the databases and the state folders in a library."""
-        prefix = f"{saved.path}/"
-        same_node = [each for each in self._found.backup.folders if each.node_id == saved.node_id]
-        states = [each.path for each in same_node if each.is_mirrored]
-        inner = [path.removeprefix(prefix) for path in states if path.startswith(prefix)]
-        return (*saved.mirrored, *inner)
-
-    def _saved(self, folder: MountedFolder) -> SavedFolder | None:
-        same = [each for each in self._found.backup.folders if each.share == folder.share]
+    def _saved(self, folder: MountedFolder, found: Found) -> SavedFolder | None:
+        same = [each for each in found.backup.folders if each.share == folder.share]
         choices = [each for each in same if each.node_id == folder.node_id] or same
         if len(choices) > 1:
             self.questions.append(f"several machines had {folder.path}, and only the files of one would be restored")
         return next(iter(choices), None)
 
-    def _compare(self, folder: MountedFolder, saved: SavedFolder) -> None:
-        found, path = self._found, folder.path
+    def _compare(self, folder: MountedFolder, saved: SavedFolder, found: Found) -> None:
+        path = folder.path
         if saved.repository is None or found.keyring is None:
             raise DecodeError(f"the backup does not say where {path} is stored")
         # State has a snapshot only if the mirror could not be updated, as while the app was stopped.
@@ -350,7 +355,7 @@ class _Planner:
             snapshots=saved.snapshots,
             overwrites=self._mode == "overwrite" or is_state,
             salvages=self._salvages,
-            skipped=self._mirrored_paths(saved) if self.mirrored else (),
+            skipped=_mirrored_paths(saved, found) if self.mirrored else (),
             keeps_folder=folder.share in self.mirrored and not saved.mirrored,
         )
         request = FolderRequest(task=task, source=found.source, repository=saved.repository)
@@ -390,6 +395,8 @@ class _Planner:
     def _leave(self, folder: MountedFolder, saved: SavedFolder | None, *, is_offered: bool) -> None:
         is_in_backup = self._is_wholly_mirrored(folder, saved) or (saved is not None and saved.snapshots)
         why = "is not restored" if is_in_backup else "is not in this backup"
+        if not is_offered and not self._find(folder, why):
+            return
         if saved is not None and saved.error and self._mode != "keep":
             has_copy = folder.share in self.mirrored and (FolderKind.parse(saved.kind) or FolderKind.LIBRARY).is_state
             effect = "could not be read, and would go back to its last copy before this backup" if has_copy else why
@@ -398,11 +405,27 @@ class _Planner:
             has_databases = folder.share in self.mirrored and self._mode != "keep" and not folder.is_file
             but = ", except for its databases" if has_databases else ""
             self.notes.append(f"host folder {folder.path} {why}, and stays as it is{but}")
-        if not is_offered:
-            # Only the operator can know whether the directory at that path has the app's files.
-            self.lacking[folder] = why
-        elif folder.share in self.mirrored and self._mode == "keep":
+        if folder.share in self.mirrored and self._mode == "keep":
             self._add_step(folder, FolderRequest(task=replace(self._task(folder), keeps_folder=True)))
+
+    def _find(self, folder: MountedFolder, why: str) -> bool:
+        """Look for a folder that is neither restored nor offered, and return whether this machine has it already."""
+        if not self._may_offer(folder):
+            self.lacking[folder] = f"it {why}, and its node does not offer it"
+            return False
+        absence = why_not_present(self._session, folder)
+        if not absence:
+            self.questions.append(f"{folder.path} {why}, so the app would use the one that this machine has")
+            self.present.append(folder)
+        elif self._libraries and (saved := self._saved(folder, self._libraries)) and saved.snapshots:
+            self.questions.append(f"{folder.path} would come from the backup of {time_text(saved.snapshots[0].started_ms)}")
+            self._describe(folder, saved)
+            self._compare(folder, saved, self._libraries)
+        else:
+            self.lacking[folder] = f"it {why}, and {absence}"
+            return False
+        self._add_offer(folder)
+        return not absence
 
     def _may_offer(self, folder: MountedFolder) -> bool:
         shown = self._session.api.fetch(LIST_FOLDERS)
@@ -417,8 +440,19 @@ class _Planner:
         command = " && ".join(offer_command(each.path, owner, is_read_only=each.is_read_only) for each in (folder, *others))
         message = f"cannot restore {self._session.name} without its host folder {folder.path}: {why}"
         if others:
-            message += f"; the same holds for {', '.join(each.path for each in others)}"
-        return ConflictError(message, hint=f"mount or create it, and run this on its machine: {command}")
+            message += f"; it also lacks {', '.join(each.path for each in others)}"
+        return ConflictError(
+            message, hint=f"mount it and try again; or create it if need be, and accept it as it is, on its machine: {command}"
+        )
+
+
+def _mirrored_paths(saved: SavedFolder, found: Found) -> tuple[str, ...]:
+    """Return the databases and the state folders in a library."""
+    prefix = f"{saved.path}/"
+    same_node = [each for each in found.backup.folders if each.node_id == saved.node_id]
+    states = [each.path for each in same_node if each.is_mirrored]
+    inner = [path.removeprefix(prefix) for path in states if path.startswith(prefix)]
+    return (*saved.mirrored, *inner)
 
 
 def _doubts(path: str, saved: SavedFolder) -> Iterator[str]:

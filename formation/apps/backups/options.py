@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from formation.apps.backups.catalog import Source, source_text
+from formation.apps.backups.catalog import Found, Source, source_text
 from formation.core.ids import digest_of
 
 
@@ -21,6 +21,8 @@ class RestoreOptions:
     salvages: bool
     verifies_first: bool
     folder_mode: str
+    libraries: Found | None = field(default=None, repr=False)
+    """As in `Choice`, but from a location that is no target of the node."""
 
     @property
     def is_partial(self) -> bool:

@@ -166,6 +166,7 @@ def plan_restore(
     salvages: bool = False,
     verifies_first: bool = False,
     folder_mode: str = "missing",
+    libraries: Found | None = None,
 ) -> RestorePlan:
     """Plan a restore, or raise the reason for which the app could not run afterwards."""
     options = RestoreOptions(
@@ -177,6 +178,7 @@ def plan_restore(
         salvages=salvages,
         verifies_first=verifies_first,
         folder_mode=folder_mode,
+        libraries=libraries,
     )
     _check_options(session, options)
     _await_update(session)

@@ -25,6 +25,7 @@ from formation.apps.backups.folders import (
 )
 from formation.apps.backups.plan import RestorePlan
 from formation.apps.backups.platform import converted, is_pulled, with_dependents
+from formation.apps.backups.present_folders import offer_present
 from formation.apps.backups.replacement import replacement_request
 from formation.apps.backups.workflow import KIND, RestoreRequest, run_restore
 from formation.apps.engine.arrival import DamagedDataError, StalledDataError, await_data, read_progress
@@ -182,7 +183,11 @@ class Restore:
 
     def _apply(self) -> int:
         session = self._session
-        restored = self._fetch() if self.plan.found.source is not None else from_cluster(session, self.plan)
+        if self.plan.found.source is None:
+            stage_folders(session, self.plan.folders, self._report)
+            restored = from_cluster(session, self.plan)
+        else:
+            restored = self._fetch()
         plan = self.plan
         observed = session.observe()
         if observed.number != plan.observed.number or plan_removal(plan.replaced(observed)).losses:
@@ -190,6 +195,7 @@ class Restore:
         # The nodes keep them for as long as the workflow lasts.
         self._send_keys(restored)
         include_folders(session, plan.folders)
+        offer_present(session, plan.folders.present)
         apply_access(session, plan.access, self._report)
         return self._carry_out(observed, restored)
 

@@ -69,6 +69,8 @@ class Choice:
     """The same backup at other targets."""
     earlier: Found | None = None
     """The next best backup, if all of those are damaged."""
+    libraries: Found | None = None
+    """With a point of the cluster, which has no libraries: the backup at a target that has them."""
     notes: list[str] = field(default_factory=list)
     questions: list[str] = field(default_factory=list)
     objections: list[FormationError] = field(default_factory=list)
@@ -118,9 +120,8 @@ def point_questions(volume: SavedVolume, sizes_bytes: Mapping[int, int], origins
             return
 
 
-def present_losses(volume: SavedVolume, sizes_bytes: Mapping[int, int], origins: Origins) -> Iterator[str]:
-    """Compare a volume of any backup with its newest point. The sizes are as in `point_questions`."""
-    present_bytes = sizes_bytes[max(sizes_bytes)] if sizes_bytes else 0
+def present_losses(volume: SavedVolume, present_bytes: int, origins: Origins) -> Iterator[str]:
+    """Compare a volume of any backup with its present size."""
     if volume.size_bytes < min(present_bytes * PRESENT_SHARE_MAX, present_bytes - PRESENT_LOST_BYTES_MIN):
         sizes = f"{format_size(volume.size_bytes)}, against {format_size(present_bytes)} now"
         yield f"this backup has a far smaller volume {own_volume(volume.name, origins)}: {sizes}"

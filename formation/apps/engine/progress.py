@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal
 
 if TYPE_CHECKING:
@@ -46,6 +46,10 @@ class Reporter:
         """Pass on another reporter's report."""
         if self._on_progress is not None:
             self._on_progress(progress)
+
+    def about(self, app: str) -> Reporter:
+        """Return a reporter for one of several apps, which puts that app's name first."""
+        return Reporter(lambda each: self.forward(replace(each, service=f"{app} {each.service}".rstrip())))
 
     @contextmanager
     def task(self, service: str, done: str, *, awaited: str = "", shows_commands: bool = False) -> Iterator[OnLine]:

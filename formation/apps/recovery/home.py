@@ -9,12 +9,12 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
-from formation.apps.backups.catalog import Found, Source
+from formation.apps.backups.catalog import Found
 from formation.apps.backups.choice import unfinished
 from formation.apps.backups.plan import RestorePlan, plan_restore
 from formation.apps.backups.points import ClusterPoints
@@ -24,7 +24,7 @@ from formation.apps.engine.progress import Reporter
 from formation.apps.engine.records import list_apps
 from formation.apps.engine.session import AppSession
 from formation.apps.engine.waiting import ServiceError
-from formation.apps.project.contents import KeptProject
+from formation.apps.project.contents import KeptProject, path_of
 from formation.apps.project.storage import saved_project
 from formation.apps.project.writing import Layout
 from formation.apps.recovery.account_settings import Setting, missing_settings
@@ -35,23 +35,15 @@ from formation.apps.recovery.app_settings import (
     undecided_permissions,
     value_keys,
 )
-from formation.apps.recovery.order import Outline, in_working_order, outline_of
-from formation.apps.recovery.saved_home import SavedHome, read_saved_home
-from formation.client.intents import Account
+from formation.apps.recovery.order import Outline, attempt_each, in_working_order, outline_of
+from formation.apps.recovery.outcome import Shortfall
+from formation.apps.recovery.saved_home import SavedHome
+from formation.client.intents import Account, now_ms
 from formation.core.app import Outcome
-from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, DeniedError, FormationError, HostError
 from formation.core.model.recovery import Part, begun_key, part_of, pending_key
 from formation.core.model.workload.host.access import allow_command
-from formation.core.units import format_count
-
-
-@dataclass(frozen=True, slots=True)
-class Shortfall:
-    """Something that is not as before, and its fix."""
-
-    text: str
-    hint: str
+from formation.core.units import format_count, format_duration
 
 
 @dataclass(slots=True, kw_only=True)
@@ -70,6 +62,23 @@ class PlannedApp:
         """What its owner confirms."""
         return () if self.plan is None else _questions_of(self.plan)
 
+    def describe(self) -> Iterator[str]:
+        """Yield the details of its plan."""
+        if self.plan is not None:
+            yield from (*self.plan.folders.notes, *self.plan.notes, *self.questions)
+        if self.error is not None:
+            yield f"not possible so far: {self.error.message}"
+        if self.project is not None:
+            directory = path_of(self.project.directory)
+            outside = {str(each.path.parent) for each in self.project.files if not each.path.is_relative_to(directory)}
+            yield f"its Compose files go to {', '.join([str(directory), *sorted(outside)])}"
+
+
+def describe_setting(setting: Setting) -> str:
+    """Return a setting's line in the plan."""
+    verb = "It restores" if setting.is_possible else "It cannot restore"
+    return f"{verb} {setting.part} {setting.name}" + (f": {setting.details}" if setting.details else "")
+
 
 def pending_entries(account: Account) -> set[str]:
     """Return the keys of what earlier recoveries have left."""
@@ -79,16 +88,15 @@ def pending_entries(account: Account) -> set[str]:
 class HomeRecovery:
     """One command. Making it changes nothing, and `apps`, `settings` and `notes` are then its plan."""
 
-    def __init__(
-        self, account: Account, source: Source, key: KeyPair, *, lost_apps: Collection[str] = (), timeout_s: float | None
-    ) -> None:
+    def __init__(self, account: Account, home: SavedHome, *, lost_apps: Collection[str] = (), timeout_s: float | None) -> None:
         """`lost_apps` are deployed here, but cannot continue as they are. Rule 1 applies to them too."""
         self._lost_apps = lost_apps
-        self._reporter_of: Callable[[str], Reporter] = lambda _: Reporter(None)
-        self._account, self._source, self._key, self._timeout_s = account, source, key, timeout_s
-        self._home: SavedHome = read_saved_home(account, source, key)
-        self._pending = pending_entries(account)
-        self._has_begun = begun_key(self._home.writer) in value_keys(account)
+        self._report = Reporter(None)
+        self._account, self._source, self._key, self._timeout_s = account, home.source, home.key, timeout_s
+        self._home = home
+        keys = value_keys(account)
+        self._pending = set(filter(part_of, keys))
+        self._has_begun = begun_key(self._home.writer) in keys
         self._recorded = {app.name: app for app in list_apps(account.api, account.account_id)}
         planned = {name: self._plan_app(found) for name, found in self._home.apps.items() if self._lacks_app(name)}
         self.apps = {name: planned[name] for name in in_working_order({name: _outline(app) for name, app in planned.items()})}
@@ -153,18 +161,26 @@ class HomeRecovery:
         for name in sorted(self._home.apps.keys() & self._recorded.keys() - self.apps.keys()):
             yield f"{name} is deployed here already, and keeps its present data"
 
-    def apply(self, reporter_of: Callable[[str], Reporter]) -> list[Shortfall]:
-        """Bring back all that is planned, and return what is not as before. `reporter_of` takes an app's name, or none."""
-        self._reporter_of = reporter_of
+    def describe(self) -> Iterator[str]:
+        """Yield the lines of the plan."""
+        for name, app in self.apps.items():
+            age = format_duration(max(0, now_ms() - app.found.backup.taken_ms) / 1000)
+            yield f"{name} comes from its backup of {age} ago: {app.found.contents}"
+            yield from (f"  {line}" for line in app.describe())
+        yield from (describe_setting(each) for each in self.settings if each.name not in self.apps or each.details)
+
+    def apply(self, report: Reporter) -> list[Shortfall]:
+        """Bring back all that is planned, and return what is not as before."""
+        self._report = report
         # The cluster may have been taken over since the plan.
         signer = self._account.signer
         self._account = Account(self._account.api, lambda: signer)
         self._record_pending()
-        errors = self.unreadable | self._restore_apps()
+        errors = self.unreadable | attempt_each(self.apps, self._restore_app, may_need_others=self._may_need_others)
         shortfalls = [Shortfall(f"{name} is not back: {error.message}", error.hint) for name, error in errors.items()]
         for setting in (each for each in self.settings if not (each.part is Part.SETTINGS and each.name in errors)):
             try:
-                with reporter_of("").task("", f"restored {setting.part} {setting.name}"):
+                with report.task("", f"restored {setting.part} {setting.name}"):
                     setting.restore(self._account)
                 self._account.put(pending_key(setting.part, setting.name), None)
             except FormationError as exc:
@@ -184,27 +200,11 @@ class HomeRecovery:
             if pending_key(part, name) in self._pending:
                 self._account.put(pending_key(part, name), None)
 
-    def _restore_apps(self) -> dict[str, FormationError]:
-        """The order is a guess, so an app that fails gets another attempt after any later success."""
-        errors: dict[str, FormationError] = {}
-        waiting = list(self.apps)
-        while waiting:
-            failed: list[str] = []
-            may_recover = False
-            for name in waiting:
-                try:
-                    self._restore_app(name)
-                    errors.pop(name, None)
-                    may_recover = bool(failed)
-                except FormationError as exc:
-                    errors[name] = exc
-                    if exc.code == ServiceError.code or self.apps[name].plan is None:
-                        failed.append(name)
-            waiting = failed if may_recover else []
-        return errors
+    def _may_need_others(self, name: str, error: FormationError) -> bool:
+        return error.code == ServiceError.code or self.apps[name].plan is None
 
     def _restore_app(self, name: str) -> None:
-        app, session, report = self.apps[name], self._session(name), self._reporter_of(name)
+        app, session, report = self.apps[name], self._session(name), self._report.about(name)
         plan = self._plan_restore(name)
         # After an attempt, all that it replaces comes from that one.
         _check_confirmed(plan, (*app.questions, *plan.questions) if app.was_started else app.questions)
@@ -219,7 +219,7 @@ class HomeRecovery:
         """Write an app's files, and raise unless it has its settings. Its restore has only warned of those."""
         name = found.backup.app
         backup = (self.apps[name].found if name in self.apps else found).backup
-        session, report = self._session(name), self._reporter_of(name)
+        session, report = self._session(name), self._report.about(name)
         if (project := saved_project(backup, [self._key, self._account.signer.key])) is not None:
             _write_files(project, report)
         if (saved := backup.settings) is None:

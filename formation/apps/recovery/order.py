@@ -7,10 +7,11 @@ variables, or in its configuration. The home's DNS comes first, because any app 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from formation.core.app import ServiceRelease, is_auxiliary
+from formation.core.errors import FormationError
 
 _DNS_PORT = 53
 _WORD = re.compile(rb"[a-z0-9_][a-z0-9_.-]*")
@@ -47,3 +48,25 @@ def in_working_order(apps: Mapping[str, Outline]) -> list[str]:
         ranks = {name: (not apps[name].serves_dns, bool(needs[name] & rest), -user_counts[name], name) for name in rest}
         ordered.append(min(ranks, key=ranks.__getitem__))
     return ordered
+
+
+def attempt_each(
+    apps: Iterable[str], attempt: Callable[[str], None], *, may_need_others: Callable[[str, FormationError], bool]
+) -> dict[str, FormationError]:
+    """Return the errors of the apps that are not back. The order is a guess, so one may get another attempt after a success."""
+    errors: dict[str, FormationError] = {}
+    waiting = list(apps)
+    while waiting:
+        failed: list[str] = []
+        may_recover = False
+        for name in waiting:
+            try:
+                attempt(name)
+                errors.pop(name, None)
+                may_recover = bool(failed)
+            except FormationError as exc:
+                errors[name] = exc
+                if may_need_others(name, exc):
+                    failed.append(name)
+        waiting = failed if may_recover else []
+    return errors

@@ -26,6 +26,8 @@ _TRIED_COUNT_MAX = 8
 class SavedHome:
     """The last backups of the machines that are not live members of this cluster."""
 
+    source: Source = field(repr=False)
+    key: KeyPair = field(repr=False)
     apps: dict[str, Found] = field(default_factory=dict, repr=False)
     """Those that were up."""
     idle_apps: tuple[str, ...] = ()
@@ -80,6 +82,8 @@ def read_saved_home(account: Account, source: Source, key: KeyPair) -> SavedHome
     for app in set(were_up) - results.keys():
         unreadable[app] = NotFoundError("it has no backup there", hint="use another target, or deploy it from its files")
     return SavedHome(
+        source=source,
+        key=key,
         apps={app: each for app, each in found.items() if app in were_up},
         idle_apps=tuple(sorted(found.keys() - set(were_up))),
         unreadable=unreadable,

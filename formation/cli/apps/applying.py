@@ -2,27 +2,23 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from formation.api.dns import GET_INGRESS
+from formation.cli.actions.live_progress import live_progress
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.key_warnings import print_key_warning
-from formation.cli.framework.terminal_text import printable_lines, without_sequences
-from formation.core.errors import ConflictError, InterruptedByUserError, UsageError
+from formation.cli.framework.terminal_text import printable_lines
+from formation.core.errors import ConflictError, UsageError
 from formation.core.model.ingress import proof_name
-from formation.core.own_names import own_name
 from formation.core.units import parse_duration_s
 
 if TYPE_CHECKING:
     from formation.apps.deploy.proposal import AppPlan
-    from formation.apps.engine.progress import AppProgress, OnProgress
     from formation.client.apps.api import Apps, Deployment
 
 IgnoreBackupFailure = Annotated[
@@ -37,8 +33,6 @@ Timeout = Annotated[
         help="Time for each service to become healthy, and for each job. Default: 5m, and 1h.",
     ),
 ]
-# Without a spinner, a wait that says the same is repeated this often, so that a CI log shows signs of life.
-_REMINDER_S = 30.0
 
 
 def apps_of(cli: Cli) -> Apps:
@@ -181,41 +175,6 @@ def print_urls(cli: Cli, done: Deployment) -> None:
     width = max((len(each.service) for each in done.urls), default=0)
     for each in done.urls:
         cli.out.line(f"  {each.service:<{width}}  {each.url}" + (f"  ({each.remark})" if each.remark else ""))
-
-
-@contextmanager
-def live_progress(cli: Cli, name: str, *, changes_app: bool = True) -> Iterator[OnProgress]:
-    """Yield a callback that displays a deployment's progress."""
-    from formation.cli.actions.progress import Progress
-
-    shown_s = time.monotonic()
-
-    def show(report: AppProgress) -> None:
-        nonlocal shown_s
-        now_s = time.monotonic()
-        if report.kind == "waiting":
-            progress.tick(report.text, now_s - report.elapsed_s)
-            if progress.moves or now_s - shown_s < _REMINDER_S:
-                return
-            progress.print_message(f"waiting for {report.text}")
-        elif report.kind in ("done", "failed"):
-            progress.step(str(report), report.elapsed_s, is_bad=report.kind == "failed")
-        elif report.kind == "warning":
-            progress.clear()
-            cli.out.warn(str(report))
-        else:
-            progress.print_message(without_sequences(str(report)).expandtabs())
-        shown_s = now_s
-
-    with Progress(cli.out) as progress:
-        try:
-            yield show
-        except KeyboardInterrupt:
-            if not changes_app:
-                raise
-            raise InterruptedByUserError(
-                f"interrupted; {own_name(name)} may be partly changed", hint="run the command again to resume"
-            ) from None
 
 
 def _hint_at_records(cli: Cli, keys: list[str]) -> None:

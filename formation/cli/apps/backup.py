@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from formation.cli.apps.applying import Timeout, apps_of, live_progress, parse_timeout_s, print_urls
+from formation.cli.actions.live_progress import live_progress
+from formation.cli.apps.applying import Timeout, apps_of, parse_timeout_s, print_urls
 from formation.cli.apps.group import group
 from formation.cli.apps.project import find_app_name
 from formation.cli.backups.choice import BACKUP_COLUMNS, From, Machine, describe_backup

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from formation.cli.apps.applying import live_progress, parse_timeout_s
+from formation.cli.actions.live_progress import live_progress
+from formation.cli.apps.applying import parse_timeout_s
 from formation.cli.apps.options import EnvFiles, Files, Profiles, ProjectDirectory, ProjectName
 from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.command import Yes, command, root

@@ -7,7 +7,8 @@ from typing import Annotated
 import typer
 
 from formation.api.backups import ShownDrill
-from formation.cli.apps.applying import apps_of, live_progress
+from formation.cli.actions.live_progress import live_progress
+from formation.cli.apps.applying import apps_of
 from formation.cli.apps.group import group
 from formation.cli.backups.points import backups_of
 from formation.cli.backups.targets import ADD_HINT

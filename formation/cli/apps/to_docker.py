@@ -11,7 +11,7 @@ from formation.apps.from_docker.engine import Docker
 from formation.apps.to_docker.compose import Compose
 from formation.apps.to_docker.handover import Handover
 from formation.apps.to_docker.plan import HandoverPlan, plan_handover
-from formation.cli.apps.applying import live_progress
+from formation.cli.actions.live_progress import live_progress
 from formation.cli.apps.options import accept_definition, read_definition
 from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.confirm import is_confirmed

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from formation.cli.apps.applying import apps_of, live_progress
+from formation.cli.actions.live_progress import live_progress
+from formation.cli.apps.applying import apps_of
 from formation.cli.apps.group import group
 from formation.cli.apps.project import find_app_name
 from formation.cli.framework.command import command

@@ -2,30 +2,19 @@
 
 from __future__ import annotations
 
-import time
-from contextlib import suppress
 from typing import Annotated
 
 import typer
 
-from formation.api.cluster import RECOVER_CLUSTER, AffectedVm, NamedNode, RecoveryPlan
-from formation.api.node import GET_STATUS
+from formation.api.cluster import RECOVER_CLUSTER, RecoveryPlan
 from formation.cli.cluster.network import group
 from formation.cli.framework.command import Yes, command
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
-from formation.core.errors import DeniedError, UnavailableError, UsageError
-from formation.core.units import format_count, format_duration, parse_duration_s
-
-_POLL_S = 0.2
-_CHANGES = {
-    "deleted": "deleted by its owner; its disks will be deleted",
-    "unknown": "not in the successor; it will be shut down, and its disks retained",
-    "moved": "no longer placed on this node; it will be shut down, and its disks retained",
-    "owner": "has another owner in the successor",
-    "spec": "has other settings in the successor",
-}
+from formation.client.successor import admission_text, changed_vm_text, lost_vm_text, node_names, wait_for_restart
+from formation.core.errors import UsageError
+from formation.core.units import format_count, parse_duration_s
 
 
 @command(
@@ -62,7 +51,7 @@ def recover_cluster(
         if not yes and not is_confirmed(cli, _question(plan), refusal=refusal):
             return 1
         plan = cli.client.post(RECOVER_CLUSTER, body=request | {"confirm": plan["plan"]})
-        wait_for_restart(cli, plan, timeout_s)
+        wait_for_restart(cli.client, plan, timeout_s)
     if not cli.out.is_for_people and (yes or plan["action"] == "none"):
         cli.out.record(plan, PLAN_FIELDS, name="network_id")
     _print_next_steps(cli, plan)
@@ -72,35 +61,7 @@ def recover_cluster(
 def _question(plan: RecoveryPlan) -> str:
     if plan["action"] == "found":
         return "\nContinue only if the lost voters cannot be brought back. Found a successor cluster?"
-    return f"\nFollowing means trusting {_names(plan['voters'])} with the cluster's state. Follow this successor?"
-
-
-def effect_of(plan: RecoveryPlan) -> str:
-    """Describe a plan for an owner who need not know what a voter is."""
-    if plan["action"] == "found":
-        lines = ["This machine takes the cluster over. A lost one that returns must run formation recover too."]
-    else:
-        lines = [f"This machine follows {_names(plan['voters'])}, which has taken the cluster over, and trusts its state."]
-        if plan["dropped_height_count"]:
-            lines.append("Changes that were made only through this machine since then are dropped.")
-    lines += (f"  {vm['name']}: {_CHANGES[vm['change']]}" for vm in plan["changed_vms"])
-    lines += (f"  {_lost_vm(vm)}" for vm in plan["lost_vms"] if vm["failover_s"])
-    return "\n".join(lines)
-
-
-def wait_for_restart(cli: Cli, plan: RecoveryPlan, timeout_s: float) -> None:
-    """Wait until the node runs in the successor."""
-    deadline = time.monotonic() + timeout_s
-    while time.monotonic() < deadline:
-        # A new socket is closed to the operators' group for a moment.
-        with suppress(UnavailableError, DeniedError):
-            if cli.client.fetch(GET_STATUS)["network"]["id"] == plan["network_id"]:
-                return
-        time.sleep(_POLL_S)
-    raise UnavailableError(
-        f"the node has moved to the successor, but did not come back within {format_duration(timeout_s)}",
-        hint="read its log, and start it if it is not running: formation node",
-    )
+    return f"\nFollowing means trusting {node_names(plan['voters'])} with the cluster's state. Follow this successor?"
 
 
 def _print_next_steps(cli: Cli, plan: RecoveryPlan) -> None:
@@ -108,25 +69,13 @@ def _print_next_steps(cli: Cli, plan: RecoveryPlan) -> None:
         cli.out.hint(f"\nThis node now runs in cluster {plan['network_id'][:16]}…, whose manifest is {plan['manifest']}")
         cli.out.hint(f"The old state is kept in {plan['old_state']}")
     if not plan["is_member"]:
-        warn_of_admission(cli, plan)
+        cli.out.warn(admission_text(plan))
     elif plan["action"] == "found":
         if others := [node for node in plan["members"] if node not in plan["voters"]]:
-            cli.out.hint(f"Next, on {_names(others)}: formation cluster recover")
+            cli.out.hint(f"Next, on {node_names(others)}: formation cluster recover")
         if plan["lost"]:
-            cli.out.hint(f"To bring your apps back from {_names(plan['lost'])}: formation vm recover --all")
+            cli.out.hint(f"To bring your apps back from {node_names(plan['lost'])}: formation vm recover --all")
         cli.out.hint("This node is the only voter. Add more: formation voter add NAME, or formation cluster invite --voter")
-
-
-def warn_of_admission(cli: Cli, plan: RecoveryPlan) -> None:
-    """Tell the owner of a node that has followed a successor, but is no member of it, what to do."""
-    cli.out.warn(
-        f"this node is read-only until it is admitted. On {_names(plan['voters'][:1])}, run: "
-        f"formation voter admit {plan['node_id']}"
-    )
-
-
-def _names(nodes: list[NamedNode]) -> str:
-    return ", ".join(node["name"] for node in nodes)
 
 
 def _action(plan: RecoveryPlan) -> str:
@@ -150,22 +99,13 @@ def _kept(plan: RecoveryPlan) -> str:
     return ", ".join(format_count(plan["kept"][key], noun) for key, noun in nouns.items())
 
 
-def _lost_vm(vm: AffectedVm) -> str:
-    if not vm["failover_s"]:
-        return f"{vm['name']} on {vm['node']}: waits for that node, or for formation vm recover"
-    disks = (
-        "from its newest copy" if vm["has_points"] else "with EMPTY disks" if vm.get("keeps_data", True) else "from its image"
-    )
-    return f"{vm['name']} on {vm['node']}: starts elsewhere {disks} after {format_duration(vm['failover_s'])}"
-
-
 PLAN_FIELDS: tuple[Column[RecoveryPlan], ...] = (
     Column("Action", _action),
     Column("State", _state),
     Column("Kept", _kept),
-    Column("Voters", lambda plan: _names(plan["voters"])),
-    Column("Members", lambda plan: _names(plan["members"])),
-    Column("Lost nodes", lambda plan: _names(plan["lost"])),
-    Column("Their VMs", lambda plan: "\n".join(map(_lost_vm, plan["lost_vms"]))),
-    Column("VMs here", lambda plan: "\n".join(f"{vm['name']}: {_CHANGES[vm['change']]}" for vm in plan["changed_vms"])),
+    Column("Voters", lambda plan: node_names(plan["voters"])),
+    Column("Members", lambda plan: node_names(plan["members"])),
+    Column("Lost nodes", lambda plan: node_names(plan["lost"])),
+    Column("Their VMs", lambda plan: "\n".join(map(lost_vm_text, plan["lost_vms"]))),
+    Column("VMs here", lambda plan: "\n".join(map(changed_vm_text, plan["changed_vms"]))),
 )

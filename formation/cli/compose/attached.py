@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from formation.api.vms import ShownVm
-from formation.cli.apps.applying import live_progress
+from formation.cli.actions.live_progress import live_progress
 from formation.cli.compose.logs import ROUTINE, LogPrinter
 from formation.cli.compose.project import Project
 from formation.cli.compose.states import UNKNOWN_STATUS, exit_status_of, has_ended, is_auxiliary

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from formation.cli.apps.applying import live_progress
+from formation.cli.actions.live_progress import live_progress
 from formation.cli.apps.down import is_removal_confirmed, print_removal
 from formation.cli.apps.project import named_volumes
 from formation.cli.compose.group import verb

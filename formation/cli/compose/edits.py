@@ -6,7 +6,8 @@ from collections.abc import Collection
 from dataclasses import replace
 from typing import TYPE_CHECKING, Literal
 
-from formation.cli.apps.applying import apply_plan, live_progress
+from formation.cli.actions.live_progress import live_progress
+from formation.cli.apps.applying import apply_plan
 from formation.cli.compose.project import Project
 from formation.core.errors import FormationError, NotFoundError, UsageError
 

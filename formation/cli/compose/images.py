@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from formation.cli.apps.applying import live_progress
+from formation.cli.actions.live_progress import live_progress
 from formation.cli.compose.group import verb
 from formation.cli.compose.project import Project, Services
 from formation.cli.framework.context import Cli

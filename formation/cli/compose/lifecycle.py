@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from formation.cli.apps.applying import live_progress
+from formation.cli.actions.live_progress import live_progress
 from formation.cli.apps.up import Prefer
 from formation.cli.compose.edits import deliver_edits
 from formation.cli.compose.group import verb

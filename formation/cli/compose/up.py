@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from formation.cli.apps.applying import IgnoreBackupFailure, apply_plan, live_progress, preview_plan
+from formation.cli.actions.live_progress import live_progress
+from formation.cli.apps.applying import IgnoreBackupFailure, apply_plan, preview_plan
 from formation.cli.apps.up import Build, NoDeps, Prefer, Recreate, without_dependencies
 from formation.cli.compose.attached import Attachment, run_attached
 from formation.cli.compose.group import verb

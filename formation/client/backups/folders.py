@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from pathlib import PurePath
 from typing import TYPE_CHECKING, TypedDict
 
 import msgspec
@@ -19,8 +20,8 @@ from formation.client.intents import Account
 from formation.client.node import Client
 from formation.client.vm_request import nodes_older_than
 from formation.core.app import AppRecord, is_clone, release_in_use
-from formation.core.errors import NotFoundError
-from formation.core.share import is_folder
+from formation.core.errors import FormationError, NotFoundError
+from formation.core.share import folder_share_name, is_folder
 from formation.core.spec import VmSpec
 from formation.core.spec.mirrors import KIND_KEY_PREFIX, FolderKind, mirror_of, written_host_paths
 from formation.core.units import format_size
@@ -128,6 +129,17 @@ def run_folder_task(account: Account, request: FolderRequest, on_progress: OnPro
     permit = account.permit(FOLDER_VERB, request.task.digest)
     lines = start_job(account.api, RUN_FOLDER_TASK, body=[msgspec.json.encode(request)], permit=permit)
     return msgspec.convert(await_line(lines, "result", on_progress)["result"], FolderResult)
+
+
+def measure_folder(account: Account, node_id: str, path: PurePath) -> FolderResult | None:
+    """Have a folder's node add up its size, for a few seconds. Return None if it cannot."""
+    from formation.backup.folders.messages import FolderRequest, FolderTask
+
+    share = folder_share_name(path)
+    task = FolderTask(action="measure", node_id=node_id, account=account.account_id, share=share, path=str(path))
+    with suppress(FormationError):
+        return run_folder_task(account, FolderRequest(task=task))
+    return None
 
 
 def offered_paths(api: Client) -> Mapping[str, str]:

@@ -26,6 +26,7 @@ class Part(StrEnum):
     HOME_ADDRESS = "home address"
     DEVICE = "VPN device"
     VM = "VM"
+    URLS = "the URLs of"
 
 
 def pending_key(part: Part, name: str) -> str:

@@ -16,6 +16,7 @@ from formation.node.features.dashboard.overview import OverviewApi
 from formation.node.features.dns.feature import dns_feature
 from formation.node.features.docker_api.feature import docker_api_feature
 from formation.node.features.docker_api.readers import Readers
+from formation.node.features.docker_api.sites import SitesApi
 from formation.node.features.guest.feature import guests_feature
 from formation.node.features.home_address.feature import home_address_feature
 from formation.node.features.images.feature import images_feature
@@ -75,7 +76,7 @@ def list_features(node: Node) -> list[Feature]:
         ingress_feature(local, ingress, ingress_api, network.rotation, owners),
         home_address_feature(local, routed, node.home_addresses),
         apps_feature(local, routed, network.local_names, ports_api, ingress, zone, survey, port_tests, vmm.gate),
-        docker_api_feature(Readers(local, net, vmm, pack, owners)),
+        docker_api_feature(Readers(local, net, vmm, pack, owners), SitesApi(local, vmm.secrets)),
         workflows_feature(local, node.workflows),
         notifications_feature(local, owners, node.notifier),
         dashboard_feature(local, key, owners, node.dashboard, overview, vmm.uses, ingress.certificate_for),

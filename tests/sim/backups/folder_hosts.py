@@ -55,7 +55,7 @@ def simulate_hosts(world, patch, folders):
     # The fake guest mounts only the shares that have a server of their own.
     patch.setattr(passthrough, "lay_out_shares", lambda request: request)
     patch.setattr(storage, "Mirrors", partial(Mirrors, open_worker=partial(_open_worker, world, folders)))
-    patch.setattr(local, "_run_worker", _measure)
+    patch.setattr(local, "_run_worker", partial(_measure, world))
     patch.setattr(saving, "find_restic", _find_restic)
     # The kernel stamps inodes with the real time. With this clock the worker trusts no stamp, and compares each file.
     for module in (updating, worker):
@@ -72,10 +72,11 @@ def _signature(status):
     return status.st_dev, status.st_ino, status.st_mode, status.st_size, stat.S_ISREG(status.st_mode) * status.st_mtime_ns
 
 
-async def _measure(job, _respond):
+async def _measure(world, job, _respond):
     assert job.task.action == "measure"
     await trio.lowlevel.checkpoint()
-    return FolderResult()
+    paths = real_path(world, RUNNING_AS.get().index, job.path).rglob("*")
+    return FolderResult(size_bytes=sum(path.stat().st_size for path in paths if path.is_file()))
 
 
 def _find_restic():

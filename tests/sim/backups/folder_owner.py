@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 import trio
 
-from formation.cli.vms.stranded_apps import AppRecovery
+from formation.apps.recovery.stranded_apps import AppRecovery
 from formation.client.copies.lookup import time_text
 from formation.core.model.workload.workflow import change_name
 from formation.vmm.copies.runner.cadence import SERVICES_PAUSE_SHARE_MAX
@@ -228,7 +228,7 @@ class FolderOwner(Owner):
         await eventually(lambda: self.world[0].status.summary()["stranded_vms"], SETTLE_S_MAX)
 
         def recover_all(cloud):
-            recovery = AppRecovery(cloud.api, cloud._find_signer(), cloud.apps)
+            recovery = AppRecovery(cloud.api, cloud._find_signer(), saved={})
             return recovery.apply(recovery.plan())
 
         with self._going_back():

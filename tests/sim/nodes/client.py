@@ -14,6 +14,7 @@ from formation.apps.deploy import sources
 from formation.apps.deploy.data import full_roots, renaming
 from formation.apps.engine import guest_trees, kept_edits
 from formation.apps.engine import http_status as http
+from formation.apps.recovery import visits
 from formation.apps.status import logs
 from formation.apps.updates import callers, data_use
 from formation.client import node
@@ -97,6 +98,8 @@ class Terminal:
         patch.setattr(guest_trees, "run_program", self._run_program)
         for module in (http, served_ports, data_use, callers, full_roots):
             patch.setattr(module, "run_program", self._ask_guest)
+        # Simulated guests have no sockets.
+        patch.setattr(visits.Visitor, "visit", lambda *_: visits.Finding(visits.Result.RESPONDS))
         patch.setattr(ports, "run_program", self._run_program)
         patch.setattr(guest_trees, "GuestTree", partial(Tree, world, {}))
 

@@ -8,17 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import chain
-from pathlib import Path
 
 from formation.apps.deploy.data.common_paths import tied_node_id
 from formation.apps.engine.session import AppSession
 from formation.apps.planning.observed import Observed
 from formation.backup.folders.choice import include_command, mounted_folders
-from formation.backup.folders.messages import FolderRequest, FolderResult, FolderTask
-from formation.client.backups.folders import folder_choices, has_folder_target, run_folder_task
-from formation.client.intents import Account
+from formation.backup.folders.messages import FolderResult
+from formation.client.backups.folders import folder_choices, has_folder_target, measure_folder
 from formation.compose.definition import AppDefinition, HostFolder
-from formation.core.errors import FormationError
 from formation.core.share import folder_share_name
 from formation.core.units import format_size
 
@@ -75,13 +72,3 @@ def _each_once(app: AppDefinition) -> Iterator[tuple[str, HostFolder]]:
         uses += [(tied_node_id(service), folder) for folder in service.folders]
     uses.sort(key=lambda use: (use[1].source, not use[1].is_read_only))
     yield from {folder.source: (node_id, folder) for node_id, folder in uses if node_id}.values()
-
-
-def measure_folder(session: AppSession, node_id: str, path: Path) -> FolderResult | None:
-    """Have a folder's node add up its size, for a few seconds."""
-    task = FolderTask(action="measure", node_id=node_id, account=session.owner, share=folder_share_name(path), path=str(path))
-    try:
-        return run_folder_task(Account(session.api, lambda: session.signer), FolderRequest(task=task))
-    except FormationError:
-        # The rest of the plan says why a folder cannot be used.
-        return None

@@ -13,13 +13,12 @@ from pathlib import Path, PurePosixPath
 
 from formation.apps.deploy.data.common_paths import PathUse, tied_node_id
 from formation.apps.deploy.data.folder_names import has_state_name, is_in_state_directory, is_library_name
-from formation.apps.deploy.folders.backups import measure_folder
 from formation.apps.engine.session import AppSession
 from formation.apps.planning.contents import specs_of
 from formation.apps.planning.observed import Observed
 from formation.backup.folders.choice import include_command
 from formation.backup.folders.messages import FolderResult
-from formation.client.backups.folders import folder_choices, folder_kinds
+from formation.client.backups.folders import folder_choices, folder_kinds, measure_folder
 from formation.client.vm_request import nodes_older_than
 from formation.compose.definition import AppDefinition, HostFolder, ServiceDefinition
 from formation.compose.mapping.known_images import is_database

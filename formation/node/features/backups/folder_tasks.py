@@ -153,9 +153,10 @@ class FolderTasks:
         if not request.offers or self._host_folders is None or stored.operator is None:
             return
         for path, is_read_only in request.offers.items():
-            await self._host_folders.add(
-                Offer(path=path, account=stored.account, is_read_only=is_read_only, user=stored.operator)
-            )
+            offer = Offer(path=path, account=stored.account, is_read_only=is_read_only, user=stored.operator)
+            # Another app that shares the folder may have got write access since this one's plan.
+            if not (is_read_only and self._host_folders.offer_of(offer.account, offer.name)):
+                await self._host_folders.add(offer)
         await self._advertiser.publish_change(what="the folder is offered")
 
     async def _open(self, body: FolderRequest, status: BackupProgress, stack: AsyncExitStack) -> Respond:

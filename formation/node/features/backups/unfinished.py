@@ -16,6 +16,8 @@ from formation.node.owner.problem import Problem
 from formation.node.queries.local import LocalNode
 
 _NAME_LENGTH_MAX = 253
+_HINT = "run formation recover again, with the same --from"
+_URLS_HINT = "formation recover tries them again, and names the cause"
 
 
 def interrupted_restores(local: LocalNode) -> Iterator[Problem]:
@@ -52,7 +54,7 @@ def unfinished_recoveries(local: LocalNode) -> Iterator[Problem]:
                 kind="recovery",
                 subject=f"{entry.account}/{entry.key}",
                 text=f"the recovery has not brought back {part} {name}",
-                hint="run formation recover again, with the same --from; to do without it: formation recover --forget",
+                hint=f"{_URLS_HINT if part is Part.URLS else _HINT}; to do without it: formation recover --forget",
                 account=entry.account,
                 is_shared=True,
             )
@@ -63,6 +65,9 @@ def _is_back(local: LocalNode, account: str, part: Part, name: str) -> bool:
     if part is Part.APP:
         app = view.app(account, name)
         return app is not None and any(each.outcome in (Outcome.APPLIED, Outcome.REMOVED) for each in app.releases)
+    if part is Part.URLS:
+        app = view.app(account, name)
+        return app is None or app.releases[-1].outcome is Outcome.REMOVED
     if part is Part.TARGET:
         targets = (each for each in view.values_below(entries.KEY_PREFIX) if each.account == account and each.value is not None)
         return any(entries.split_target_key(each.key) == (local.node_id, name) for each in targets)

@@ -6,7 +6,6 @@ A step gets a home that works and has lost nothing, and must leave it so. `home.
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import time
 
@@ -126,12 +125,7 @@ def test_a_second_machine_runs_the_apps_after_the_first_is_destroyed(home: Home)
     wait_for(lambda: all(map(has_copy, WITH_STATE)), what="cellar has a copy of all state", timeout_s=PATIENCE_S)
     home.destroy_server()
     home.server, home.visitor.server = cellar, cellar.address
-    # No copy has the library and the drop folder, so Ann must say that their disk is now in cellar.
-    messages = cellar.formation("recover", "--yes", status=1, timeout_s=RECOVERY_TIMEOUT_S).stderr
-    assert re.findall(r"Warning: (\w+) does not run", messages) == ["downloads", "media"]
-    for name in ("media", "drop"):
-        assert f"formation folder offer {home.data / name}" in messages
-        cellar.formation("folder", "offer", home.data / name, "--write")
+    # No copy has the library and the drop folder, but their disk is now in cellar.
     cellar.formation("recover", "--yes", timeout_s=RECOVERY_TIMEOUT_S)
     home.expect_only(before)
     home.drop_torrent()

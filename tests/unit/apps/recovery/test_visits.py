@@ -1,10 +1,13 @@
 import socket
 import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
 from formation.apps.engine.urls import Endpoint
 from formation.apps.recovery import visits
+from formation.apps.recovery.urls import visitable
+from formation.apps.recovery.visits import Result, Visit
 
 
 @pytest.mark.parametrize(
@@ -34,11 +37,46 @@ def test_any_protocol_counts_as_a_response_but_a_proxys_error_does_not(monkeypat
         if reply is not None:
             server.listen()
             threading.Thread(target=serve, daemon=True).start()
-        silent = visits.silent_addresses([Endpoint("web", f"{scheme}://127.0.0.1:{server.getsockname()[1]}")])
-    assert (not silent) == responds, silent
+        (finding,) = visits.visit_all([Visit(service="web", url=f"{scheme}://127.0.0.1:{server.getsockname()[1]}")]).values()
+    assert (finding.result is Result.RESPONDS) == responds, finding
+
+
+class Proxy(BaseHTTPRequestHandler):
+    """Responds as Traefik does, by the first label of the hostname."""
+
+    def do_GET(self):
+        host = self.headers["Host"]
+        status, body = {"wiki": (401, b""), "api": (404, b"{}"), "down": (502, b""), "secure": (308, b"")}.get(
+            host.partition(".")[0], (404, b"404 page not found\n")
+        )
+        self.send_response(status)
+        self.send_header("Location", f"https://{host}/")
+        self.end_headers()
+        self.wfile.write(body)
+
+
+@pytest.mark.parametrize(
+    ("url", "address", "result", "cause"),
+    [
+        ("http://wiki.home.test/", "127.0.0.1", Result.RESPONDS, ""),
+        ("http://api.home.test/", "127.0.0.1", Result.RESPONDS, ""),
+        ("http://wiki.home.test/", "", Result.ONLY_HERE, ""),
+        ("http://wiki.home.test/", "127.0.0.2", Result.SILENT, "its name leads to 127.0.0.2"),
+        ("http://down.home.test/", "127.0.0.1", Result.SILENT, "502"),
+        ("http://other.home.test/", "127.0.0.1", Result.SILENT, "no route"),
+        ("https://secure.home.test/", "127.0.0.1", Result.SILENT, "only redirects"),
+    ],
+)
+def test_a_hostname_needs_a_route_at_the_proxy_and_must_not_lead_to_the_lost_machine(monkeypatch, url, address, result, cause):
+    monkeypatch.setattr(visits, "_resolve", lambda _: address)
+    with HTTPServer(("127.0.0.1", 0), Proxy) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        finding = visits.Visitor().visit(Visit(service="web", url=url, origins=(f"http://127.0.0.1:{server.server_port}",)))
+        server.shutdown()
+    assert (finding.result, cause in finding.cause) == (result, True), finding
 
 
 def test_only_what_this_machine_can_reach_is_tried():
     urls = ["192.168.1.53", "http://192.168.1.53:80/", "no address on the LAN", "udp://10.0.0.1:53", "tcp://INGRESS:22"]
     endpoints = [Endpoint("dns", url) for url in (*urls, "http://192.168.1.11:8080/")]
-    assert visits.visitable(endpoints) == endpoints[-1:]
+    assert visitable(endpoints) == endpoints[-1:]

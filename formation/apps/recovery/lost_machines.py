@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 
 from formation.api.cluster import GET_VOTERS, PING_PEER, RECOVER_CLUSTER, RecoveryPlan
 from formation.api.node import GET_STATUS, LIST_NODES, UNKNOWN_AFTER_S, Trouble
-from formation.apps.recovery.home import Shortfall
-from formation.cli.apps.applying import apps_of
-from formation.cli.cluster import recover as successor
-from formation.cli.framework.confirm import is_confirmed
-from formation.cli.framework.context import Cli
-from formation.cli.vms import stranded
-from formation.cli.vms.stranded_apps import AppRecovery
+from formation.apps.backups.catalog import Found
+from formation.apps.engine.origins import origins_of_volumes
+from formation.apps.engine.progress import Reporter
+from formation.apps.recovery.outcome import Shortfall
+from formation.apps.recovery.stranded_apps import AppRecovery, origin_text
+from formation.client import successor
+from formation.client.intents import Account
 from formation.client.polling import poll
 from formation.client.stranded import Stranded
-from formation.core.errors import ConflictError, UnavailableError, UsageError
-from formation.core.own_names import own_name
+from formation.core.errors import ConflictError, UnavailableError
+from formation.core.own_names import own_name, own_volume
 
 RESTART_TIMEOUT_S = 300.0
 START_TIMEOUT_S = 600.0
@@ -28,8 +29,10 @@ NOTICE_POLL_S = 1.0
 class LostMachines:
     """Making it changes nothing."""
 
-    def __init__(self, cli: Cli) -> None:
-        self._cli = cli
+    def __init__(self, account: Account, saved: Mapping[str, Found], *, may_grant_access: bool) -> None:
+        self._account, self._api = account, account.api
+        self._new_recovery = partial(AppRecovery, account.api, account.signer, saved=saved, may_grant_access=may_grant_access)
+        self.warnings: list[str] = []
         self._wait_until_losses_are_noticed()
         self._successor = self._plan_successor()
         self._recovery = self._new_recovery()
@@ -47,27 +50,24 @@ class LostMachines:
 
     def _wait_until_losses_are_noticed(self) -> None:
         """A machine that has lost its power closes no connection, so the node believes in it until a timeout."""
-        api = self._cli.client
+        api = self._api
         present = {api.fetch(GET_STATUS)["node"]["id"]}
         for nodes in poll(partial(api.fetch, LIST_NODES), timeout_s=NOTICE_TIMEOUT_S, interval_s=NOTICE_POLL_S):
             trusted = {node["node_id"]: node["name"] for node in nodes if node["silent_s"] <= UNKNOWN_AFTER_S}
             present |= {node_id for node_id in trusted.keys() - present if self._responds(node_id)}
             if not (doubtful := [name for node_id, name in trusted.items() if node_id not in present]):
                 return
-        self._cli.out.warn(f"{', '.join(doubtful)} is connected, but does not respond; to recover its apps, switch it off")
+        self.warnings.append(f"{', '.join(doubtful)} is connected, but does not respond; to recover its apps, switch it off")
 
     def _responds(self, node_id: str) -> bool:
         try:
-            self._cli.client.post(PING_PEER, node_id, body={})
+            self._api.post(PING_PEER, node_id, body={})
         except UnavailableError:
             return False
         return True
 
-    def _new_recovery(self) -> AppRecovery:
-        return AppRecovery(self._cli.client, self._cli.signer(), apps_of(self._cli))
-
     def _plan_successor(self) -> RecoveryPlan | None:
-        api = self._cli.client
+        api = self._api
         if api.fetch(GET_STATUS)["state"]["has_quorum"]:
             return None
         try:
@@ -79,54 +79,61 @@ class LostMachines:
             raise
         return None if plan["is_done"] else plan
 
-    def print_plan(self, *, skipped: Collection[str]) -> None:
+    def describe(self, *, skipped: Collection[str]) -> Iterator[str]:
         """Say what is lost, and what becomes of it."""
-        out, plan = self._cli.out, self._successor
+        plan = self._successor
         lost = {node["name"] for node in plan["lost"]} if plan else set()
         if names := ", ".join(sorted(lost | {item.node for item in self._items})):
-            out.remark(
-                f"Unreachable: {names}. If that is only switched off, start it instead, and its apps return by themselves."
-            )
+            yield f"Unreachable: {names}. If that is only switched off, start it instead, and its apps return by themselves."
         if plan is not None:
-            out.remark(successor.effect_of(plan))
+            yield from successor.effect_of(plan).splitlines()
         for item in (each for each in self._items if each.app not in skipped):
-            out.remark(f"  {own_name(item.name)}: {stranded.continuation_of(item)}")
-        for text in self._recovery.consequences():
-            out.remark(f"  {text}")
+            effect = f"cannot continue: {item.problem}" if item.problem else f"continues {origin_text(item.taken_ms)}"
+            yield f"  {self._name_of(item)}: {effect}"
+        yield from (f"  {text}" for text in self._recovery.consequences())
 
-    def apply(self, *, yes: bool, timeout_s: float | None, skipped: Collection[str]) -> list[Shortfall]:
+    def apply(
+        self, report: Reporter, confirm: Callable[[Sequence[str]], bool], *, timeout_s: float | None, skipped: Collection[str]
+    ) -> list[Shortfall]:
         """Carry out the confirmed plan, except for the `skipped` apps, and return what is not back."""
-        cli = self._cli
         if self._successor is not None:
-            self._successor = cli.client.post(RECOVER_CLUSTER, body={"confirm": self._successor["plan"]})
-            successor.wait_for_restart(cli, self._successor, RESTART_TIMEOUT_S)
-            if not self._successor["is_member"] or not self._plan_again(yes=yes):
+            started_s = time.monotonic()
+            report("waiting", "", "the takeover of the cluster")
+            self._successor = self._api.post(RECOVER_CLUSTER, body={"confirm": self._successor["plan"]})
+            successor.wait_for_restart(self._api, self._successor, RESTART_TIMEOUT_S)
+            report("done", "", "the cluster works again", since_s=started_s)
+            if not self._successor["is_member"] or not self._plan_again(confirm):
                 return [Shortfall("the apps of the lost machine are not started yet", "formation recover")]
         if not self._items:
             return []
+        self._recovery.report = report
         items = self._recovery.apply([item for item in self._items if item.app not in skipped])
         for app, damage in self._recovery.damage.items():
-            cli.out.warn(f"{app} continues from its older copy, because its last backup is damaged: {damage}")
-        late = stranded.wait_until_back(cli, self._recovery, items, timeout_s or START_TIMEOUT_S)
-        shortfalls = [_shortfall_of(item) for item in items if item.problem]
+            report("warning", "", f"{app} continues from its older copy, because its last backup is damaged: {damage}")
+        late = self._recovery.wait_until_back(items, timeout_s or START_TIMEOUT_S)
+        shortfalls = [
+            Shortfall(f"{self._name_of(each)} is not back: {each.problem}", each.hint) for each in items if each.problem
+        ]
         for name, state in late.items():
             shortfalls.append(Shortfall(f"{own_name(name)} is not back: {state}", f"formation vm show {name}"))
         return shortfalls
 
-    def _plan_again(self, *, yes: bool) -> bool:
+    def _plan_again(self, confirm: Callable[[Sequence[str]], bool]) -> bool:
         """Plan in the successor, and return whether that is confirmed. It may know more than the node did without a quorum."""
         confirmed = set(self._recovery.consequences())
         self._recovery = self._new_recovery()
         self._items = self._recovery.plan()
         unasked = [text for text in self._recovery.consequences() if text not in confirmed]
-        for text in unasked:
-            self._cli.out.warn(text)
-        refusal = UsageError("the cluster works again, but its apps need a confirmation", hint="formation recover --yes")
-        return yes or not unasked or is_confirmed(self._cli, "Continue?", refusal=refusal, declined="The apps stay down.")
+        return not unasked or confirm(unasked)
+
+    def _name_of(self, item: Stranded) -> str:
+        if item.kind == "vm":
+            return own_name(item.name)
+        return f"volume {own_volume(item.name, origins_of_volumes(self._api, self._account.account_id, [item.name]))}"
 
     def fix_of(self, trouble: Trouble) -> str:
         """Return the fix of a problem that is left. That of an absent member would name this command again."""
-        api, node_id = self._cli.client, trouble.get("node_id")
+        api, node_id = self._api, trouble.get("node_id")
         name = next((row["name"] for row in api.fetch(LIST_NODES) if row["node_id"] == node_id), None)
         if name is None:
             return trouble["hint"]
@@ -134,15 +141,11 @@ class LostMachines:
         command = f"formation voter remove {name} --dismiss" if has_vote else f"formation voter dismiss {name}"
         return f"it can still return; if it is gone for good, run {command}"
 
-    def print_next_steps(self) -> None:
+    def next_steps(self) -> Iterator[str]:
         """Say what the other machines need."""
         if (plan := self._successor) is None:
             return
         if not plan["is_member"]:
-            successor.warn_of_admission(self._cli, plan)
-        elif plan["action"] == "found" and (others := [node["name"] for node in plan["members"] if node not in plan["voters"]]):
-            self._cli.out.warn(f"run formation recover on {', '.join(others)} too")
-
-
-def _shortfall_of(item: Stranded) -> Shortfall:
-    return Shortfall(f"{own_name(item.name)} is not back: {item.problem}", item.hint)
+            yield successor.admission_text(plan)
+        elif plan["action"] == "found" and (others := [node for node in plan["members"] if node not in plan["voters"]]):
+            yield f"run formation recover on {successor.node_names(others)} too"

@@ -7,7 +7,7 @@ import pytest
 from formation.apps.backups.catalog import CLUSTER
 from formation.apps.engine.arrival import DamagedDataError
 from formation.apps.engine.waiting import ServiceError
-from formation.cli.vms.stranded_apps import AppRecovery
+from formation.apps.recovery.stranded_apps import AppRecovery
 from formation.core.errors import DecodeError, UnavailableError
 
 FOLDER = {"name": "folder-" + "a" * 24}
@@ -18,7 +18,7 @@ class Home(AppRecovery):
     """Each app has two VMs on the lost node, and a backup that is newer than its copy."""
 
     def __init__(self, needs, *, without_folders=(), backup_error=None, copy_questions=()):
-        super().__init__(SimpleNamespace(), SimpleNamespace(), self)
+        super().__init__(SimpleNamespace(), SimpleNamespace(), saved={})
         self.needs, self.without_folders = needs, without_folders
         self.backup_error, self.copy_questions = backup_error, copy_questions
         self.running, self.attempts = set(), []
@@ -29,7 +29,7 @@ class Home(AppRecovery):
     def _vms(self):
         spec = {"desired": "running", "volumes": [], "shares": [FOLDER]}
         names = [(f"{app}-{part}", app) for app in self.needs for part in ("vm", "web")]
-        return [{"vm_id": name, "spec": spec | {"name": name, "app": {"app": app}}} for name, app in names]
+        return [{"vm_id": name, "spec": spec | {"name": name, "app": {"app": app, "service": name}}} for name, app in names]
 
     def _own_volumes(self):
         return []
@@ -41,7 +41,7 @@ class Home(AppRecovery):
         self.running.add(item.app)
         return item
 
-    def plan_restore(self, app, *, at, source=None):
+    def _plan_restore(self, app, source):
         is_copy = source == CLUSTER
         return SimpleNamespace(
             name=app,
@@ -50,7 +50,7 @@ class Home(AppRecovery):
             access=SimpleNamespace(questions=self.copy_questions if is_copy else ()),
         )
 
-    def apply_restore(self, plan, *, yes):
+    def _apply_restore(self, plan):
         self.attempts.append(plan.name)
         if self.backup_error and plan.found.source:
             raise self.backup_error

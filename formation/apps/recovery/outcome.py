@@ -1,0 +1,102 @@
+"""Examines the home at the end of a recovery.
+
+An app with a URL that does not respond gets an entry of `core.model.recovery`, and so stays a problem until a later recovery
+gets a response. The entry names only the app, because a hostname in a label is as private as a variable.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TypedDict
+
+from formation.api.vms import ShownVm
+from formation.apps.engine.records import list_apps
+from formation.apps.recovery.app_settings import value_keys
+from formation.apps.recovery.urls import find_urls
+from formation.apps.recovery.visits import Result, Visit, visit_all
+from formation.apps.status.app_status import app_vms
+from formation.client.intents import Account
+from formation.client.stranded import is_back
+from formation.client.vms.condition import is_one_off, service_of
+from formation.client.vms.updates import spec_of
+from formation.core.app import is_auxiliary, is_clone
+from formation.core.errors import FormationError
+from formation.core.model.recovery import Part, part_of, pending_key
+from formation.core.units import format_names
+
+_NAMED_COUNT_MAX = 4
+
+
+@dataclass(frozen=True, slots=True)
+class Shortfall:
+    """Something that is not as before, and its fix."""
+
+    text: str
+    hint: str
+
+
+class TriedUrl(TypedDict):
+    """A URL, and what a visit has shown."""
+
+    app: str
+    service: str
+    url: str
+    result: str
+
+
+@dataclass(slots=True, kw_only=True)
+class Outcome:
+    """How the home is now."""
+
+    urls: list[TriedUrl] = field(default_factory=list)
+    shortfalls: list[Shortfall] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    """What its owner should know, but is no failure of the recovery."""
+
+
+def is_left_stopped(vm: ShownVm) -> bool:
+    """Whether a VM is a service that its owner has stopped."""
+    spec = vm["spec"]
+    return spec["desired"] != "running" and not (spec.get("job") or is_one_off(vm) or is_auxiliary(spec_of(vm)))
+
+
+def examine_home(account: Account) -> Outcome:
+    """Find the services that do not run, and try each URL."""
+    api, owner, outcome = account.api, account.account_id, Outcome()
+    members = {app.name: app_vms(api, owner, app.name) for app in list_apps(api, owner) if not is_clone(app)}
+    running = {name: [vm for vm in vms if vm["spec"]["desired"] == "running"] for name, vms in members.items()}
+    for name, vms in members.items():
+        if down := [f"{service_of(vm)} ({vm['reason'] or vm['phase']})" for vm in running[name] if not is_back(vm)]:
+            outcome.shortfalls.append(Shortfall(f"{name} does not run: {', '.join(down)}", f"formation app show {name}"))
+        for service in sorted({service_of(vm) for vm in vms if is_left_stopped(vm)}):
+            command = f"formation compose -p {name} start {service}"
+            outcome.warnings.append(f"{service} of {name} was stopped, and stays so; to start it: {command}")
+    _try_urls(account, find_urls(api, owner, running), outcome)
+    return outcome
+
+
+def _try_urls(account: Account, visits: dict[str, list[Visit]], outcome: Outcome) -> None:
+    findings = visit_all([visit for own in visits.values() for visit in own])
+    silent_apps = set()
+    for name, own in visits.items():
+        for visit in own:
+            finding = findings[visit]
+            outcome.urls.append(TriedUrl(app=name, service=visit.service, url=visit.url, result=finding.result.value))
+            if finding.result is Result.SILENT:
+                silent_apps.add(name)
+                text = f"{name} does not respond at {visit.url}: {visit.problem or finding.cause}"
+                outcome.shortfalls.append(Shortfall(text, finding.hint or f"formation app show {name}"))
+    if unproven := [visit.url for visit, finding in findings.items() if finding.result is Result.ONLY_HERE]:
+        names = format_names(unproven, count_max=_NAMED_COUNT_MAX)
+        outcome.warnings.append(f"check from another device that your DNS and your router lead to this machine: {names}")
+    try:
+        _record_silent(account, silent_apps)
+    except FormationError as exc:
+        outcome.shortfalls.append(Shortfall(f"cannot record which URLs respond: {exc.message}", exc.hint))
+
+
+def _record_silent(account: Account, apps: set[str]) -> None:
+    recorded = {key for key in value_keys(account) if part_of(key) is Part.URLS}
+    wanted = {pending_key(Part.URLS, name): name for name in apps}
+    for key in sorted(recorded ^ wanted.keys()):
+        account.put(key, wanted[key].encode() if key in wanted else None)

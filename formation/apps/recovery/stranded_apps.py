@@ -1,0 +1,150 @@
+"""Brings back the apps that have host folders on the lost machine.
+
+Their VMs cannot start elsewhere as they are, because they require that machine. So each such app is restored on the connected
+node from its newest points, which creates and offers its state folders there.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from formation.apps.backups.catalog import CLUSTER, Found, Source
+from formation.apps.backups.plan import RestorePlan, plan_restore
+from formation.apps.backups.restore import Restore
+from formation.apps.engine.arrival import DamagedDataError
+from formation.apps.engine.progress import Reporter
+from formation.apps.engine.session import AppSession
+from formation.apps.engine.waiting import ServiceError
+from formation.apps.recovery.app_settings import restore_with_settings
+from formation.apps.recovery.order import attempt_each
+from formation.apps.recovery.outcome import is_left_stopped
+from formation.client.keystore import Signer
+from formation.client.node import Client
+from formation.client.stranded import Stranded, StrandedRecovery
+from formation.client.vms.condition import app_of, service_of
+from formation.core.errors import ConflictError, DecodeError, DeniedError, FormationError, NotFoundError
+from formation.core.own_names import own_name
+from formation.core.share import is_folder_name
+from formation.core.units import format_duration
+
+
+class AppRecovery(StrandedRecovery):
+    """Recovers all else as its base class does."""
+
+    def __init__(self, api: Client, signer: Signer, *, saved: Mapping[str, Found], may_grant_access: bool = True) -> None:
+        """`saved` has the apps' backups at a location that is no target of the node. Only their libraries are used."""
+        super().__init__(api, signer)
+        self.report = Reporter(None)
+        """Receives the progress of `apply` and `wait_until_back`."""
+        self._saved, self._may_grant_access = saved, may_grant_access
+        self._plans: dict[str, RestorePlan] = {}
+        self._attempted: set[str] = set()
+        self._stopped: dict[str, frozenset[str]] = {}
+        self.damage: dict[str, str] = {}
+        """What is wrong with the backup of each app that was restored from its older copy instead."""
+
+    def consequences(self) -> list[str]:
+        """Return what the owner must confirm about the host folders of the planned apps."""
+        return [
+            f"{app}: {text}" for app, plan in self._plans.items() for text in (*plan.folders.questions, *plan.access.questions)
+        ]
+
+    def apply(self, plan: Sequence[Stranded]) -> list[Stranded]:
+        """Restore the apps last. That waits for their services, which may need what the rest has."""
+        others = [item for item in plan if item.problem or item.app not in self._plans]
+        results = {item.id: item for item in super().apply(others)}
+        errors = self._restore_all()
+        for item in plan:
+            if item.id in results:
+                continue
+            if error := errors.get(item.app):
+                results[item.id] = replace(item, problem=error.message, hint=error.hint)
+            else:
+                results[item.id] = replace(item, taken_ms=self._plans[item.app].taken_ms)
+        return [results[item.id] for item in plan]
+
+    def wait_until_back(self, items: Sequence[Stranded], timeout_s: float) -> dict[str, str]:
+        """Report the progress, and return the states of the VMs that are not back in time, by name."""
+        started_s, before = time.monotonic(), dict[str, str]()
+        for late in self.wait(items):
+            for name in sorted(before.keys() - late.keys()):
+                self.report("done", "", f"{own_name(name)} is back", since_s=started_s)
+            before = late
+            if not late or time.monotonic() - started_s > timeout_s:
+                break
+            awaited = ", ".join(f"{own_name(name)} ({state})" for name, state in late.items())
+            self.report("waiting", "", awaited, since_s=started_s)
+        return before
+
+    def _with_copy(self, item: Stranded) -> Stranded:
+        lost, members = self._stranded(), [vm for vm in self._vms() if item.app and app_of(vm) == item.app]
+        shares = (share for vm in members if vm["vm_id"] in lost for share in vm["spec"]["shares"])
+        if not any(is_folder_name(share["name"]) for share in shares):
+            return super()._with_copy(item)
+        hint = f"to use this node's folders instead: formation app restore {item.app} --at 0s"
+        if any(vm["spec"]["volumes"] and vm["vm_id"] not in lost for vm in members):
+            raise ConflictError(
+                f"its host folders are on {item.node}, and a restore would replace data on other nodes", hint=hint
+            )
+        if item.app not in self._plans:
+            self._stopped[item.app] = frozenset(service_of(vm) for vm in members if is_left_stopped(vm))
+            self._plans[item.app] = self._plan_restore(item.app, None)
+        return replace(item, taken_ms=self._plans[item.app].taken_ms)
+
+    def _restore_all(self) -> dict[str, FormationError]:
+        """Restore the planned apps, and return the errors of those that are not back."""
+        # The plan may have waited for an answer, while its node has returned.
+        lost = self._stranded()
+        apps = sorted({app_of(vm) for vm in self._vms() if vm["vm_id"] in lost} & self._plans.keys())
+        return attempt_each(apps, self._restore, may_need_others=lambda _, error: error.code == ServiceError.code)
+
+    def _restore(self, app: str) -> None:
+        """A target's backup is chosen if it is newer than the copy, but may be damaged."""
+        if app in self._attempted:
+            self._plans[app] = self._plan_restore(app, CLUSTER if app in self.damage else None)
+        self._attempted.add(app)
+        try:
+            self._apply_restore(self._plans[app])
+        except (NotFoundError, DecodeError, DamagedDataError) as exc:
+            if (plan := self._plan_from_copy(app)) is None:
+                raise
+            self._plans[app], self.damage[app] = plan, exc.message.partition("\n")[0]
+            self._apply_restore(plan)
+
+    def _plan_from_copy(self, app: str) -> RestorePlan | None:
+        """Return None if the copy was tried already, is missing, or needs a permission that the owner has not confirmed."""
+        confirmed = self._plans[app]
+        if confirmed.found.source is None:
+            return None
+        try:
+            plan = self._plan_restore(app, CLUSTER)
+        except FormationError:
+            return None
+        return plan if set(plan.access.questions).issubset(confirmed.access.questions) else None
+
+    def _plan_restore(self, app: str, source: Source | None) -> RestorePlan:
+        plan = plan_restore(self._session(app), source, "0s", self._signer.key, libraries=self._saved.get(app))
+        needs = [*(each.path for each in plan.folders.offers), *(need.permission for need in plan.access.granted)]
+        if needs and not self._may_grant_access:
+            message = f"it needs access to the host ({', '.join(needs)}), which a browser cannot grant"
+            raise DeniedError(message, hint="run formation recover on this machine")
+        plan = plan if self._may_grant_access else plan.unconfirmed()
+        return replace(plan, target=replace(plan.target, stopped=plan.target.stopped | self._stopped[app]))
+
+    def _apply_restore(self, plan: RestorePlan) -> None:
+        if plan.objection is not None:
+            raise plan.objection
+        session, report = self._session(plan.name), self.report.about(plan.name)
+        restore_with_settings(session, Restore(session, plan, report, None), report, lambda: None)
+
+    def _session(self, app: str) -> AppSession:
+        return AppSession(self._api, lambda: self._signer, app)
+
+
+def origin_text(taken_ms: int) -> str:
+    """Say what a VM or a volume continues from."""
+    if not taken_ms:
+        return "from its image, with a new root disk"
+    return f"from a copy that is {format_duration(max(0, int(time.time()) - taken_ms // 1000))} old"

@@ -1,0 +1,70 @@
+"""All that `formation recover` and the dashboard's action do: one plan, one confirmation, and an examination of the result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from formation.api.node import GET_STATUS, for_people
+from formation.apps.engine.progress import Reporter
+from formation.apps.recovery.home import HomeRecovery, pending_entries
+from formation.apps.recovery.lost_machines import LostMachines
+from formation.apps.recovery.outcome import Outcome, Shortfall, examine_home
+from formation.apps.recovery.saved_home import SavedHome
+from formation.client.intents import Account
+from formation.core.errors import UsageError
+from formation.core.model.recovery import Part, part_of
+
+
+class Recovery:
+    """Making it changes nothing."""
+
+    def __init__(
+        self, account: Account, saved: SavedHome | None, *, timeout_s: float | None = None, may_grant_access: bool = True
+    ) -> None:
+        """Plan it.
+
+        Args:
+          saved: the backups at a location, for what the cluster lacks.
+          may_grant_access: otherwise an app of a lost machine stays down if it needs new access to the host.
+        """
+        self._account, self._timeout_s = account, timeout_s
+        self._lost = lost = LostMachines(account, saved.apps if saved else {}, may_grant_access=may_grant_access)
+        self._home = HomeRecovery(account, saved, lost_apps=lost.uncopied_apps, timeout_s=timeout_s) if saved else None
+        self._from_target = set(self._home.apps if self._home else ())
+        if saved is None and not self.has_steps and any(part_of(key) is not Part.URLS for key in pending_entries(account)):
+            raise UsageError("an earlier recovery is unfinished", hint="give its backups with --from LOCATION, or add --forget")
+
+    @property
+    def has_steps(self) -> bool:
+        """Whether there is anything to confirm. Otherwise `apply` only examines the home."""
+        return self._lost.has_steps or bool(self._home and (self._home.apps or self._home.settings))
+
+    @property
+    def warnings(self) -> list[str]:
+        """What its owner should know before the answer."""
+        unreadable = self._home.unreadable.items() if self._home else ()
+        notes = self._home.notes if self._home else ()
+        return [*self._lost.warnings, *notes, *(f"{name} cannot come back: {error.message}" for name, error in unreadable)]
+
+    def describe(self) -> Iterator[str]:
+        """Yield the lines of the plan."""
+        yield from self._lost.describe(skipped=self._from_target)
+        if self._home is not None:
+            yield from self._home.describe()
+
+    def apply(self, report: Reporter, confirm: Callable[[Sequence[str]], bool]) -> Outcome:
+        """Carry out the confirmed plan. `confirm` gets what a takeover has added to it, which is rare."""
+        shortfalls: list[Shortfall] = self._lost.apply(report, confirm, timeout_s=self._timeout_s, skipped=self._from_target)
+        # The cluster may have been taken over.
+        signer = self._account.signer
+        account = Account(self._account.api, lambda: signer)
+        if self._home is not None:
+            shortfalls += self._home.apply(report)
+        report("waiting", "", "the responses of the apps")
+        outcome = examine_home(account)
+        outcome.shortfalls[:0] = shortfalls
+        for trouble in for_people(account.api.fetch(GET_STATUS)["warnings"]):
+            if trouble.get("kind") not in (None, "recovery"):
+                outcome.warnings.append(f"{trouble['text']} ({self._lost.fix_of(trouble)})")
+        outcome.warnings += self._lost.next_steps()
+        return outcome
