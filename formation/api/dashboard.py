@@ -62,7 +62,19 @@ LIST_SESSIONS = Operation("GET", "/v1/dashboard/sessions", list[ShownSession])
 REVOKE_SESSIONS = Operation("POST", "/v1/dashboard/revocations", list[ShownSession])
 
 Change = Literal[
-    "restart", "stop", "start", "backup", "drill", "check", "update", "rollback", "open", "remove", "restore", "deploy"
+    "restart",
+    "stop",
+    "start",
+    "backup",
+    "drill",
+    "check",
+    "update",
+    "rollback",
+    "open",
+    "remove",
+    "restore",
+    "deploy",
+    "recover",
 ]
 
 
@@ -71,6 +83,7 @@ class Action(TypedDict):
 
     kind: Change
     app: str
+    """Empty for `recover`, which concerns all apps."""
     service: NotRequired[str]
     release: NotRequired[int]
     at: NotRequired[str]
@@ -91,11 +104,13 @@ class Reading(TypedDict):
 
 
 class Assignment(TypedDict):
-    """The first line of a worker's input. The only other one is the answer to its question."""
+    """The first line of a worker's input. Each other one is the answer to a question or to a handover."""
 
     socket: str
     key: KeyPlace
     action: NotRequired[Action]
+    confirmed: NotRequired[list[str]]
+    """For a recovery that goes on after the node's restart, the lines of its handover."""
     reading: NotRequired[Reading]
 
 
@@ -145,5 +160,7 @@ class Message(TypedDict, total=False):
 
     step: Step
     question: Question
+    handover: list[str]
+    """A recovery is about to restart the node, and its owner has confirmed these lines."""
     result: Result
     error: Failure

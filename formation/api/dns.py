@@ -116,6 +116,26 @@ class IngressStatus(TypedDict):
     domains: NotRequired[list[ShownDomain]]
 
 
+class ShownRole(TypedDict):
+    """The ingress settings of a node."""
+
+    node_id: str
+    node: str
+    http_port: int
+    https_port: int
+    port_ranges: list[list[int]]
+    acme: str
+    needs_proof: bool
+    trusted_proxies: list[str]
+    is_inherited: bool
+
+
+class LostRoles(TypedDict):
+    """The ingress roles that no live node of an owner has taken over."""
+
+    roles: list[ShownRole]
+
+
 # DNS lookups, and two calls of a provider that may each take 90 s.
 _DOMAIN_TIMEOUT_S = 300.0
 
@@ -124,5 +144,7 @@ LIST_DNS_NAMES = Operation("GET", "/v1/dns/names", list[DnsName])
 QUERY_DNS = Operation("GET", "/v1/dns/query", DnsAnswer)
 GET_DNS_TOP = Operation("GET", "/v1/dns/tops/{label}", DnsTopLabel)
 GET_INGRESS = Operation("GET", "/v1/net/ingress", IngressStatus)
+LIST_LOST_ROLES = Operation("GET", "/v1/net/ingress-roles/{ref}", LostRoles)
+SET_INGRESS_ROLE = Operation("POST", "/v1/net/ingress-roles/{ref}", LostRoles)
 ADD_DOMAIN = Operation("POST", "/v1/net/domains/{ref}", ShownDomain, _DOMAIN_TIMEOUT_S)
 REMOVE_DOMAIN = Operation("POST", "/v1/net/domains/{ref}/remove", RemovedDomain, _DOMAIN_TIMEOUT_S)

@@ -28,7 +28,7 @@ from formation.node.owner.logins import store_logins, stored_logins
 from tests.sim import test_first_machine as two_machines
 from tests.sim.command_line import CommandLine
 from tests.sim.nodes.app_backups import restore, rows_of
-from tests.sim.nodes.first_machine import restart_in_successor
+from tests.sim.nodes.first_machine import take_over
 from tests.sim.nodes.inbox import claim
 from tests.sim.nodes.plan import APP
 from tests.sim.test_app_backups import DB, more_rows, play
@@ -201,19 +201,6 @@ async def lose_first(world):
     world.checks.fault_count += 1
     world.destroyed.add(0)
     await world.cut_power(0)
-
-
-async def take_over(world, run, line):
-    async def restart():
-        await world[1].state.lineage.switched.wait()
-        await trio.sleep(1)
-        await restart_in_successor(world, 1)
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(restart)
-        status, _, messages = await run(line, at=1)
-        nursery.cancel_scope.cancel()
-    return status, messages
 
 
 def test_one_command_right_after_the_loss_takes_the_cluster_over_with_the_apps_and_the_targets(tmp_path, monkeypatch):

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from formation.backup.folders.messages import FolderResult
 from formation.backup.target.record import FolderRepository, FolderSnapshot
+from formation.cli.dashboard.recovery import recover
 from formation.client.backups.folders import choose_folder
 from formation.core.share import folder_share_name
 from formation.node.features.backups import folder_tasks
@@ -17,6 +18,7 @@ from tests.sim.backups.folder_owner import FolderOwner
 from tests.sim.backups.run import FIRST_FOLDER_SEED, play
 from tests.sim.command_line import CommandLine
 from tests.sim.nodes.plan import APP
+from tests.sim.test_recover_machines import Browser
 from tests.unit.node.nodes import eventually
 
 pytestmark = pytest.mark.slow
@@ -82,6 +84,19 @@ def test_a_library_on_a_moved_disk_is_part_of_the_question_but_an_unmounted_one_
         status, _, messages = await owner.command("recover --yes")
         assert (status, len(world.processes("db")), world.processes("web")) == (0, 1, []), messages
         assert f"web of {APP} was stopped, and stays so" in messages
+
+    check(story)
+
+
+def test_a_browser_grants_no_folder_and_names_the_command():
+    async def story(owner):
+        await owner.set_up([])
+        await owner.destroy_machine()
+        owner.mount_disk(0)
+        browser = Browser()
+        assert not await owner.run("tap", lambda cloud: recover(cloud, browser, None))
+        assert all("which a browser cannot grant" in "".join(lines) for lines in (*browser.plans, browser.warnings))
+        assert (owner.world.processes("db"), (await owner.command("folder list -q"))[1]) == ([], "")
 
     check(story)
 

@@ -35,6 +35,7 @@ from formation.apps.recovery.app_settings import (
     undecided_permissions,
     value_keys,
 )
+from formation.apps.recovery.ingress_role import missing_role
 from formation.apps.recovery.order import Outline, attempt_each, in_working_order, outline_of
 from formation.apps.recovery.outcome import Shortfall
 from formation.apps.recovery.saved_home import SavedHome
@@ -149,7 +150,8 @@ class HomeRecovery:
                 yield Setting(Part.SETTINGS, name, "", partial(self._finish_app, found))
         if (saved := self._home.settings) is not None:
             missing = missing_settings(self._account, saved, self._home.targets, self._source)
-            yield from (each for each in missing if self._is_wanted(each.part, each.name))
+            role = missing_role(self._account, saved.ingress)
+            yield from (each for each in (role, *missing) if each and self._is_wanted(each.part, each.name))
 
     def _notes(self) -> Iterator[str]:
         for name in sorted(self._home.apps.keys() - self._recorded.keys() - self.apps.keys()):
@@ -179,12 +181,7 @@ class HomeRecovery:
         errors = self.unreadable | attempt_each(self.apps, self._restore_app, may_need_others=self._may_need_others)
         shortfalls = [Shortfall(f"{name} is not back: {error.message}", error.hint) for name, error in errors.items()]
         for setting in (each for each in self.settings if not (each.part is Part.SETTINGS and each.name in errors)):
-            try:
-                with report.task("", f"restored {setting.part} {setting.name}"):
-                    setting.restore(self._account)
-                self._account.put(pending_key(setting.part, setting.name), None)
-            except FormationError as exc:
-                shortfalls.append(Shortfall(f"cannot restore {setting.part} {setting.name}: {exc.message}", exc.hint))
+            shortfalls += restore_setting(self._account, setting, report)
         return [*shortfalls, *self._lasting_losses()]
 
     def _record_pending(self) -> None:
@@ -240,6 +237,17 @@ class HomeRecovery:
 
     def _session(self, name: str) -> AppSession:
         return AppSession(self._account.api, lambda: self._account.signer, name)
+
+
+def restore_setting(account: Account, setting: Setting, report: Reporter) -> list[Shortfall]:
+    """Take one step, and remove its entry. Return its failure, if any."""
+    try:
+        with report.task("", f"restored {setting.part} {setting.name}"):
+            setting.restore(account)
+        account.put(pending_key(setting.part, setting.name), None)
+    except FormationError as exc:
+        return [Shortfall(f"cannot restore {setting.part} {setting.name}: {exc.message}", exc.hint)]
+    return []
 
 
 def _write_files(project: KeptProject, report: Reporter) -> None:

@@ -13,10 +13,10 @@ from formation.apps.engine.origins import origins_of_volumes
 from formation.apps.engine.progress import Reporter
 from formation.apps.recovery.outcome import Shortfall
 from formation.apps.recovery.stranded_apps import AppRecovery, origin_text
-from formation.client import successor
 from formation.client.intents import Account
 from formation.client.polling import poll
 from formation.client.stranded import Stranded
+from formation.client.successor import admission_text, effect_of, node_names, wait_for_restart
 from formation.core.errors import ConflictError, UnavailableError
 from formation.core.own_names import own_name, own_volume
 
@@ -34,19 +34,14 @@ class LostMachines:
         self._new_recovery = partial(AppRecovery, account.api, account.signer, saved=saved, may_grant_access=may_grant_access)
         self.warnings: list[str] = []
         self._wait_until_losses_are_noticed()
-        self._successor = self._plan_successor()
+        self.successor = self._plan_successor()
         self._recovery = self._new_recovery()
-        self._items = self._recovery.plan(needs_quorum=self._successor is None)
-
-    @property
-    def has_steps(self) -> bool:
-        """Whether a machine is lost that the cluster or the account depends on."""
-        return self._successor is not None or bool(self._items)
+        self.items = self._recovery.plan(needs_quorum=self.successor is None)
 
     @property
     def uncopied_apps(self) -> set[str]:
         """The apps of which a part cannot continue from the copies in the cluster."""
-        return {item.app for item in self._items if item.problem} - {""}
+        return {item.app for item in self.items if item.problem} - {""}
 
     def _wait_until_losses_are_noticed(self) -> None:
         """A machine that has lost its power closes no connection, so the node believes in it until a timeout."""
@@ -79,15 +74,19 @@ class LostMachines:
             raise
         return None if plan["is_done"] else plan
 
+    def consequences(self) -> list[str]:
+        """Return what the owner must confirm about host folders and permissions."""
+        return self._recovery.consequences()
+
     def describe(self, *, skipped: Collection[str]) -> Iterator[str]:
         """Say what is lost, and what becomes of it."""
-        plan = self._successor
+        plan = self.successor
         lost = {node["name"] for node in plan["lost"]} if plan else set()
-        if names := ", ".join(sorted(lost | {item.node for item in self._items})):
+        if names := ", ".join(sorted(lost | {item.node for item in self.items})):
             yield f"Unreachable: {names}. If that is only switched off, start it instead, and its apps return by themselves."
         if plan is not None:
-            yield from successor.effect_of(plan).splitlines()
-        for item in (each for each in self._items if each.app not in skipped):
+            yield from effect_of(plan).splitlines()
+        for item in (each for each in self.items if each.app not in skipped):
             effect = f"cannot continue: {item.problem}" if item.problem else f"continues {origin_text(item.taken_ms)}"
             yield f"  {self._name_of(item)}: {effect}"
         yield from (f"  {text}" for text in self._recovery.consequences())
@@ -96,18 +95,18 @@ class LostMachines:
         self, report: Reporter, confirm: Callable[[Sequence[str]], bool], *, timeout_s: float | None, skipped: Collection[str]
     ) -> list[Shortfall]:
         """Carry out the confirmed plan, except for the `skipped` apps, and return what is not back."""
-        if self._successor is not None:
+        if self.successor is not None:
             started_s = time.monotonic()
             report("waiting", "", "the takeover of the cluster")
-            self._successor = self._api.post(RECOVER_CLUSTER, body={"confirm": self._successor["plan"]})
-            successor.wait_for_restart(self._api, self._successor, RESTART_TIMEOUT_S)
+            self.successor = self._api.post(RECOVER_CLUSTER, body={"confirm": self.successor["plan"]})
+            wait_for_restart(self._api, self.successor, RESTART_TIMEOUT_S)
             report("done", "", "the cluster works again", since_s=started_s)
-            if not self._successor["is_member"] or not self._plan_again(confirm):
+            if not self.successor["is_member"] or not self._plan_again(confirm):
                 return [Shortfall("the apps of the lost machine are not started yet", "formation recover")]
-        if not self._items:
+        if not self.items:
             return []
         self._recovery.report = report
-        items = self._recovery.apply([item for item in self._items if item.app not in skipped])
+        items = self._recovery.apply([item for item in self.items if item.app not in skipped])
         for app, damage in self._recovery.damage.items():
             report("warning", "", f"{app} continues from its older copy, because its last backup is damaged: {damage}")
         late = self._recovery.wait_until_back(items, timeout_s or START_TIMEOUT_S)
@@ -122,7 +121,7 @@ class LostMachines:
         """Plan in the successor, and return whether that is confirmed. It may know more than the node did without a quorum."""
         confirmed = set(self._recovery.consequences())
         self._recovery = self._new_recovery()
-        self._items = self._recovery.plan()
+        self.items = self._recovery.plan()
         unasked = [text for text in self._recovery.consequences() if text not in confirmed]
         return not unasked or confirm(unasked)
 
@@ -143,9 +142,9 @@ class LostMachines:
 
     def next_steps(self) -> Iterator[str]:
         """Say what the other machines need."""
-        if (plan := self._successor) is None:
+        if (plan := self.successor) is None:
             return
         if not plan["is_member"]:
-            yield successor.admission_text(plan)
+            yield admission_text(plan)
         elif plan["action"] == "found" and (others := [node for node in plan["members"] if node not in plan["voters"]]):
-            yield f"run formation recover on {successor.node_names(others)} too"
+            yield f"run formation recover on {node_names(others)} too"

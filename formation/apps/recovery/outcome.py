@@ -15,6 +15,7 @@ from formation.apps.recovery.app_settings import value_keys
 from formation.apps.recovery.urls import find_urls
 from formation.apps.recovery.visits import Result, Visit, visit_all
 from formation.apps.status.app_status import app_vms
+from formation.client.backups.targets import Targets
 from formation.client.intents import Account
 from formation.client.stranded import is_back
 from formation.client.vms.condition import is_one_off, service_of
@@ -61,7 +62,7 @@ def is_left_stopped(vm: ShownVm) -> bool:
 
 
 def examine_home(account: Account) -> Outcome:
-    """Find the services that do not run, and try each URL."""
+    """Find the services and the backup targets that do not work, and try each URL."""
     api, owner, outcome = account.api, account.account_id, Outcome()
     members = {app.name: app_vms(api, owner, app.name) for app in list_apps(api, owner) if not is_clone(app)}
     running = {name: [vm for vm in vms if vm["spec"]["desired"] == "running"] for name, vms in members.items()}
@@ -71,6 +72,9 @@ def examine_home(account: Account) -> Outcome:
         for service in sorted({service_of(vm) for vm in vms if is_left_stopped(vm)}):
             command = f"formation compose -p {name} start {service}"
             outcome.warnings.append(f"{service} of {name} was stopped, and stays so; to start it: {command}")
+    for row in (each for each in Targets(api, lambda: account.signer).list() if not each["is_node_up"]):
+        fix = f"formation recover --from LOCATION, or formation backup target remove {row['name']}"
+        outcome.warnings.append(f"the target {row['name']} gets no backups without {row['node']}; to change that: {fix}")
     _try_urls(account, find_urls(api, owner, running), outcome)
     return outcome
 

@@ -49,6 +49,8 @@ class SavedHome:
         yield from ((Part.DOMAIN, each.name) for each in saved.domains)
         if saved.home_address:
             yield Part.HOME_ADDRESS, saved.home_address
+        if saved.ingress:
+            yield Part.INGRESS, saved.ingress.node
         yield from ((Part.DEVICE, name) for name in saved.devices)
         yield from ((Part.VM, name) for name in saved.other_vms)
 

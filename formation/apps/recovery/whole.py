@@ -6,7 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 
 from formation.api.node import GET_STATUS, for_people
 from formation.apps.engine.progress import Reporter
-from formation.apps.recovery.home import HomeRecovery, pending_entries
+from formation.apps.recovery.dismissal import dismiss, plan_dismissals
+from formation.apps.recovery.home import HomeRecovery, describe_setting, pending_entries, restore_setting
+from formation.apps.recovery.ingress_role import lost_role, missing_role
 from formation.apps.recovery.lost_machines import LostMachines
 from formation.apps.recovery.outcome import Outcome, Shortfall, examine_home
 from formation.apps.recovery.saved_home import SavedHome
@@ -19,25 +21,48 @@ class Recovery:
     """Making it changes nothing."""
 
     def __init__(
-        self, account: Account, saved: SavedHome | None, *, timeout_s: float | None = None, may_grant_access: bool = True
+        self,
+        account: Account,
+        saved: SavedHome | None,
+        *,
+        timeout_s: float | None = None,
+        dismisses: bool = True,
+        may_grant_access: bool = True,
     ) -> None:
         """Plan it.
 
         Args:
           saved: the backups at a location, for what the cluster lacks.
+          dismisses: whether the lost machines also leave a cluster that has kept its quorum.
           may_grant_access: otherwise an app of a lost machine stays down if it needs new access to the host.
         """
         self._account, self._timeout_s = account, timeout_s
         self._lost = lost = LostMachines(account, saved.apps if saved else {}, may_grant_access=may_grant_access)
-        self._home = HomeRecovery(account, saved, lost_apps=lost.uncopied_apps, timeout_s=timeout_s) if saved else None
-        self._from_target = set(self._home.apps if self._home else ())
+        self._home = home = HomeRecovery(account, saved, lost_apps=lost.uncopied_apps, timeout_s=timeout_s) if saved else None
+        self._from_target = set(home.apps if home else ())
+        has_saved_role = home is not None and any(each.part is Part.INGRESS for each in home.settings)
+        self._role = None if has_saved_role else missing_role(account, lost_role(account))
+        moving = {item.id for item in lost.items if not item.problem or item.app in self._from_target}
+        self._dismissals = plan_dismissals(account, moving) if dismisses and not self.restarts_node else []
         if saved is None and not self.has_steps and any(part_of(key) is not Part.URLS for key in pending_entries(account)):
             raise UsageError("an earlier recovery is unfinished", hint="give its backups with --from LOCATION, or add --forget")
 
     @property
     def has_steps(self) -> bool:
         """Whether there is anything to confirm. Otherwise `apply` only examines the home."""
-        return self._lost.has_steps or bool(self._home and (self._home.apps or self._home.settings))
+        from_target = self._home is not None and (self._home.apps or self._home.settings)
+        return bool(self.restarts_node or self._lost.items or self._role or self._dismissals or from_target)
+
+    @property
+    def restarts_node(self) -> bool:
+        """Whether the node moves to a successor of its cluster."""
+        return self._lost.successor is not None
+
+    @property
+    def consequences(self) -> list[str]:
+        """The lines of the plan that a takeover does not change. Those about the backups at a location are left out."""
+        role = [describe_setting(self._role)] if self._role else []
+        return [*self._lost.consequences(), *role, *(each.text for each in self._dismissals)]
 
     @property
     def warnings(self) -> list[str]:
@@ -51,6 +76,9 @@ class Recovery:
         yield from self._lost.describe(skipped=self._from_target)
         if self._home is not None:
             yield from self._home.describe()
+        if self._role is not None:
+            yield describe_setting(self._role)
+        yield from (each.text for each in self._dismissals)
 
     def apply(self, report: Reporter, confirm: Callable[[Sequence[str]], bool]) -> Outcome:
         """Carry out the confirmed plan. `confirm` gets what a takeover has added to it, which is rare."""
@@ -60,6 +88,10 @@ class Recovery:
         account = Account(self._account.api, lambda: signer)
         if self._home is not None:
             shortfalls += self._home.apply(report)
+        if self._role is not None:
+            shortfalls += restore_setting(account, self._role, report)
+        for dismissal in self._dismissals:
+            shortfalls += dismiss(account, dismissal, report)
         report("waiting", "", "the responses of the apps")
         outcome = examine_home(account)
         outcome.shortfalls[:0] = shortfalls

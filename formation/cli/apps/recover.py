@@ -43,6 +43,9 @@ def recover_home(
     credentials: Credentials = None,
     key: KeyFile = None,
     forget: Annotated[bool, typer.Option("--forget", help="Only stop reporting what an earlier recovery has left.")] = False,
+    keep_machines: Annotated[
+        bool, typer.Option("--keep-machines", help="Leave a lost machine in the cluster, because it will be repaired.")
+    ] = False,
     yes: Yes = False,
     timeout: Timeout = None,
 ) -> int:
@@ -69,7 +72,7 @@ def recover_home(
         names = [row["name"] for row in backups_of(cli).targets.list() if row["location"]]
         source = from_ if from_ in names else access_of(cli, from_, credentials)
         saved = read_saved_home(cli.account, source, decryption_key(cli, key))
-    recovery = Recovery(cli.account, saved, timeout_s=timeout_s)
+    recovery = Recovery(cli.account, saved, timeout_s=timeout_s, dismisses=not keep_machines)
     for line in recovery.describe():
         cli.out.remark(line)
     for warning in recovery.warnings:

@@ -51,6 +51,7 @@ _NODE_ENTRIES = (
     "net",
     "peers.cbor",
     "api.pem",
+    "dashboard-recovery.json",
     "dashboard.json",
     "dashboard.pem",
     "owner.json",

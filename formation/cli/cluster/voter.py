@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import base64
 import time
-from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
 import typer
@@ -12,27 +10,19 @@ import typer
 from formation.api.cluster import (
     CHANGE_VOTERS,
     GET_VOTERS,
-    PLAN_VOTERS,
     ShownVoters,
-    VoterChange,
-    VoterMotion,
     VoterProposal,
     VoterSeat,
 )
 from formation.cli.framework.command import command, root_group
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
-from formation.core.errors import EXIT_PENDING, ConflictError, NotFoundError, UsageError
+from formation.client import voters as committee
+from formation.core.errors import EXIT_PENDING, UsageError
 from formation.core.units import format_count, format_duration
 
 group = root_group("voter")
 
-# An approved change takes about a second; several go through one after another.
-_CHANGE_WAIT_S = 60.0
-# How long to wait for a new voter that is still connecting or catching up.
-_OBSTACLE_WAIT_S = 30.0
-_POLL_S = 0.2
-_NODE_ID_PREFIX = "12D3KooW"
 
 Force = Annotated[bool, typer.Option("--force", help="Proceed even if the next committee may have no quorum.")]
 Dismiss = Annotated[bool, typer.Option("--dismiss", help="Also end the old voter's membership, as for a dead machine.")]
@@ -220,94 +210,8 @@ def _finish(cli: Cli, voters: ShownVoters, is_done: bool) -> int:
 
 
 def change_voters(cli: Cli, request: dict[str, Any], *, before: ShownVoters | None = None) -> tuple[ShownVoters, bool]:
-    """Send a request to `POST /v1/voters`, signed by the account if there is one. Return the voters, and whether it is done."""
-    before = before or cli.client.fetch(GET_VOTERS)
-    if "height" not in before:
-        # The node runs version 0.1.0.
-        voters = cli.client.post(CHANGE_VOTERS, body=request)
-        return voters, voters["epoch"] != before["epoch"] or voters["decided"] is not None
-    plan = cli.client.post(PLAN_VOTERS, body=request | {"dry_run": True})
-    motions = plan["motions"]
-    is_withdrawal = request["action"] == "withdraw"
-    if not motions and not is_withdrawal:
-        cli.out.remark("Nothing to change: the committee is already so.")
-        return _wait(cli, cli.client.fetch(GET_VOTERS), [])
-    for motion in motions:
-        cli.out.remark(f"{'Withdrawing' if is_withdrawal else 'Approving'}: {_change_text(motion)}")
-    intents = _signed(cli, request, motions) if plan["can_sign"] else []
-    voters = cli.client.post(CHANGE_VOTERS, body={"action": "submit", "intents": intents} if intents else request)
-    return (voters, True) if is_withdrawal else _wait(cli, voters, motions)
-
-
-def _signed(cli: Cli, request: Mapping[str, Any], motions: Sequence[VoterMotion]) -> list[str]:
-    """Sign the motions, so that they count at the other voters that the account administers; none without an account."""
-    from formation.client.intents import build_signed_intent
-    from formation.core.event.voters import MOTION_VERB
-
-    try:
-        signer = cli.signer()
-    except (NotFoundError, UsageError):
-        return []
-    network_id = cli.account.network_id
-    intents = (build_signed_intent(signer, network_id, verb=MOTION_VERB, body=_checked(request, each)) for each in motions)
-    return [base64.b64encode(intent.signed.raw).decode() for intent in intents]
-
-
-def _checked(request: Mapping[str, Any], shown: VoterMotion) -> bytes:
-    """Return a motion's bytes, if they say what was asked for and shown. The signature gives this one node more power."""
-    from formation.core.codec import decode
-    from formation.core.event.voters import Motion
-    from formation.core.ids import node_id_of
-
-    raw = base64.b64decode(shown["motion"])
-    motion = decode(raw, Motion, what="motion")
-    added, removed = [node_id_of(seat.public_key) for seat in motion.add], sorted(map(node_id_of, motion.remove))
-    is_as_shown = (
-        added == [seat["node_id"] for seat in shown["add"]]
-        and removed == sorted(seat["node_id"] for seat in shown["remove"])
-        and motion.is_dismissal == shown["is_dismissal"]
-        and (motion.is_withdrawn, motion.is_forced) == (request["action"] == "withdraw", bool(request.get("force")))
-    )
-    asked = [(added, request.get("add", ())), (removed, request.get("remove", ()))]
-    if "nodes" in request:
-        asked = [(sorted({*added, *removed}), request["nodes"])]
-    if not is_as_shown or not (motion.is_withdrawn or all(_could_name(texts, ids) for ids, texts in asked)):
-        raise ConflictError("the node returned a different change than the one requested", hint="run this on another voter")
-    return raw
-
-
-def _could_name(texts: Sequence[str], node_ids: Sequence[str]) -> bool:
-    """Whether the arguments account for all these nodes. A name can stand for any one node, an id only for its own."""
-    given = [text.partition("=")[2].partition("@")[0] or text for text in texts]
-    prefixes = tuple(text for text in given if text.startswith(_NODE_ID_PREFIX))
-    return sum(not node_id.startswith(prefixes) for node_id in node_ids) <= len(given) - len(prefixes)
-
-
-def _wait(cli: Cli, voters: ShownVoters, motions: Sequence[VoterMotion]) -> tuple[ShownVoters, bool]:
-    """Wait while the changes can go through without anybody's help."""
-    wanted, epoch, since_s = {motion["change_id"] for motion in motions}, voters["epoch"], time.monotonic()
-    while True:
-        open_ = [proposal for proposal in voters["proposals"] if proposal["change_id"] in wanted]
-        approved = [proposal for proposal in open_ if proposal["agreed_count"] >= proposal["needed_count"]]
-        is_moving = voters["decided"] is not None or any(not proposal["waiting"] for proposal in approved)
-        limit_s = _CHANGE_WAIT_S if is_moving else _OBSTACLE_WAIT_S if approved else 0
-        if time.monotonic() >= since_s + limit_s:
-            seated = {seat["node_id"] for seat in voters["seats"]}
-            return voters, not open_ and all(_is_made(motion, seated) for motion in motions)
-        time.sleep(_POLL_S)
-        voters = cli.client.fetch(GET_VOTERS)
-        if voters["epoch"] != epoch:
-            epoch, since_s = voters["epoch"], time.monotonic()
-
-
-def _is_made(motion: VoterMotion, seated: set[str]) -> bool:
-    added = {seat["node_id"] for seat in motion["add"]}
-    return added <= seated and seated.isdisjoint({seat["node_id"] for seat in motion["remove"]} - added)
-
-
-def _change_text(change: VoterChange) -> str:
-    parts = (("add", change["add"]), ("remove and dismiss" if change["is_dismissal"] else "remove", change["remove"]))
-    return ", ".join(f"{verb} {seat['name']} ({seat['node_id']})" for verb, seats in parts for seat in seats)
+    """Send a request, and print what it approves. Return the voters, and whether it is done."""
+    return committee.change_voters(cli.account, request, on_remark=cli.out.remark, before=before)
 
 
 def _show(cli: Cli, voters: ShownVoters) -> None:
@@ -339,7 +243,7 @@ def show_proposal(cli: Cli, proposal: VoterProposal) -> None:
     if "change_id" in proposal:
         left_s = None if proposal["expires_ms"] is None else max(0.0, proposal["expires_ms"] / 1000 - time.time())
         expiry = "" if left_s is None else f", for another {format_duration(left_s)}"
-        cli.out.line(f"Pending: {_change_text(proposal)}\n  approved by {by} ({agreed} of {needed} needed){expiry}")
+        cli.out.line(f"Pending: {committee.change_text(proposal)}\n  approved by {by} ({agreed} of {needed} needed){expiry}")
     else:
         cli.out.line(f"Proposed by {by} ({agreed} of {needed} needed): {proposal['command']}")
     if waiting := proposal.get("waiting"):

@@ -1,4 +1,4 @@
-"""A worker's connection to the node that has started it: JSON lines on standard output, and one answer on standard input."""
+"""A worker's connection to the node that has started it: JSON lines on standard output, and answers on standard input."""
 
 from __future__ import annotations
 
@@ -49,6 +49,11 @@ class Channel:
         self.send({"question": Question(title=title, plan=list(plan), cautions=list(cautions), verb=verb)})
         if self._answers.get() != CONFIRMATION:
             raise InterruptedByUserError("cancelled; nothing was changed", hint="")
+
+    def hand_over(self, confirmed: Sequence[str]) -> None:
+        """Have the node continue a recovery after its restart, which ends this process."""
+        self.send({"handover": list(confirmed)})
+        self._answers.get()
 
     def failure(self, error: FormationError) -> Failure:
         """Return an error as the page shows it."""

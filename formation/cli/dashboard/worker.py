@@ -23,7 +23,11 @@ def carry_out(assignment: Assignment, channel: Channel) -> Result:
     if signer.account_id != place["account"]:
         raise DeniedError(f"{place['key_file']} is now the key of another account", hint="sign in again: formation dashboard")
     cloud = Cloud(Client(assignment["socket"]), lambda: signer)
-    if action := assignment.get("action"):
+    if (action := assignment.get("action")) and action["kind"] == "recover":
+        from formation.cli.dashboard.recovery import recover
+
+        return recover(cloud, channel, assignment.get("confirmed"))
+    if action:
         from formation.cli.dashboard.actions import Actions
 
         return Actions(cloud, channel, action).run()

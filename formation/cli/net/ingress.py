@@ -10,7 +10,15 @@ from typing import Annotated
 import typer
 
 from formation.api.accounts import LIST_CLAIMS
-from formation.api.dns import ADD_DOMAIN, GET_INGRESS, REMOVE_DOMAIN, IngressStatus, ShownDomain, ShownPublication
+from formation.api.dns import (
+    ADD_DOMAIN,
+    GET_INGRESS,
+    REMOVE_DOMAIN,
+    SET_INGRESS_ROLE,
+    IngressStatus,
+    ShownDomain,
+    ShownPublication,
+)
 from formation.api.node import LIST_NODES
 from formation.cli.actions.lookup import own_id
 from formation.cli.actions.ownership import claim_node
@@ -174,6 +182,16 @@ def list_published(cli: Cli) -> None:
         cli.out.hint(_LOOPBACK_ONLY)
     for what, why in sorted(found["lacks"].items()):
         cli.out.hint(f"Unhealthy: {what}: {why}.")
+
+
+@command(group, "drop-ingress", examples=("formation net drop-ingress",))
+def drop_ingress(cli: Cli) -> None:
+    """Give up an inherited ingress role.
+
+    formation recover gives this node the role of a lost one, without a change of its configuration file.
+    """
+    cli.client.post(SET_INGRESS_ROLE, own_id(cli), body={"role": None})
+    cli.out.result("This node does not have the ingress role now.", {"is_ingress": False}, name="is_ingress")
 
 
 @command(

@@ -24,6 +24,7 @@ class Part(StrEnum):
     DESTINATION = "notification destination"
     DOMAIN = "domain"
     HOME_ADDRESS = "home address"
+    INGRESS = "the ingress role of"
     DEVICE = "VPN device"
     VM = "VM"
     URLS = "the URLs of"

@@ -7,10 +7,13 @@ and says whether it is here or belongs to its machine. Fields are stored by name
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Annotated
 
 import msgspec
 
 from formation.core.crypto.registry_login import Credentials
+
+_Port = Annotated[int, msgspec.Meta(ge=0, le=65535)]
 
 
 class SavedDestination(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,6 +41,22 @@ class SavedDomain(msgspec.Struct, frozen=True, kw_only=True):
         return f"SavedDomain({self.name!r})"
 
 
+class IngressRole(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings of a node with the ingress role, other than those that name its files."""
+
+    node_id: Annotated[str, msgspec.Meta(max_length=128)]
+    node: Annotated[str, msgspec.Meta(max_length=128)]
+    """That node's name."""
+    http_port: _Port
+    https_port: _Port
+    port_ranges: tuple[tuple[_Port, _Port], ...] = ()
+    acme: str = ""
+    needs_proof: bool = True
+    trusted_proxies: tuple[str, ...] = ()
+    is_inherited: bool = False
+    """Whether the node has it from a recovery, and not from its configuration file."""
+
+
 class SavedSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of one app, and those of its account."""
 
@@ -62,6 +81,7 @@ class SavedSettings(msgspec.Struct, frozen=True, kw_only=True):
     destinations: tuple[SavedDestination, ...] = ()
     domains: tuple[SavedDomain, ...] = ()
     home_address: str = ""
+    ingress: IngressRole | None = None
 
     # What the account had, but no backup can bring back.
     devices: tuple[str, ...] = ()

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Collection
-from dataclasses import InitVar, dataclass
+from dataclasses import dataclass
 from functools import partial
 from ipaddress import IPv4Address, ip_address
 from pathlib import Path
@@ -72,7 +72,7 @@ class IngressService:
     """The cluster's DNS suffix."""
     node_id: str
     net: NetService
-    p2p: InitVar[P2pService]
+    p2p: P2pService
     mesh: MeshService | None = None
     guest_ipv4_of: Callable[[str], IPv4Address | None] = lambda _: None
     """Returns a VM's IPv4 mesh address, if its guest is configured with it."""
@@ -80,13 +80,12 @@ class IngressService:
     owners: Owners | None = None
     """Decides whose private routes this node serves, and for which nodes it answers ACME challenges; None: nobody's."""
 
-    def __post_init__(self, p2p: P2pService) -> None:
+    def __post_init__(self) -> None:
         self.report = Report()
         """The proxy's latest status."""
         self.net.is_of_ingress = self.uses_port
         self._mesh_peers: frozenset[str] = frozenset()
         """The nodes whose guests HAProxy reaches over the mesh."""
-        self._certificates = Certificates(self.settings.certificates)
         self._running: tuple[Supervisor, Relay] | None = None
         self._is_serving = False
         """Whether HAProxy has routes, and so should outlive the node."""
@@ -95,24 +94,22 @@ class IngressService:
         """Set when HAProxy has everything that is known now."""
         self._applying: trio.Event | None = None
         """This is the `_applied` of the update in progress. If that update fails, the next one sets it."""
-        self._proofs = Proofs(
-            self.settings.resolvers or self.settings.lookup_resolvers,
-            self.settings.data_dir / "proofs.json" if self.settings.data_dir is not None else None,
-        )
         self.domains = Domains(
             self.settings.data_dir, self.settings.lookup_resolvers, lambda: source_address(self._host_addresses()[0])
         )
         self.devices = DeviceAccess(node_id=self.node_id, mesh=self.mesh, accounts=self._accounts)
         self.on_switch: Callable[[], None] = lambda: None
-        """Called when a domain has changed `is_on`. The node sets it."""
+        """Called when a domain or new settings have changed `is_on`. The node sets it."""
         self._was_on = self.is_on
-        self._acme = AcmeService(self.settings, self, self.domains, p2p=p2p, owners=self.owners)
+        self._with_settings = trio.CancelScope()
+        """Ends all that depends on the settings, when those change."""
+        self.configure(self.settings)
         self.served_certificates: tuple[plan.Certificate, ...] = ()
         self._drained: frozenset[str] = frozenset()
         self._config = ProxyConfig(places=(), table=Table())
         """The configuration last given to HAProxy."""
         self.streams = IngressStreams(
-            p2p=p2p,
+            p2p=self.p2p,
             is_published=partial(is_published, self.names, suffix=self.suffix),
             place_of=self.net.published_address,
             namespace=lambda: self.mesh.namespace if self.mesh is not None else None,
@@ -124,6 +121,17 @@ class IngressService:
     def is_on(self) -> bool:
         """Whether this node runs the proxy."""
         return self.settings.is_on or bool(self.domains.all())
+
+    def configure(self, settings: IngressSettings) -> None:
+        """Use these settings from now on. A running HAProxy is adopted again, as after a restart of the node."""
+        self.settings = settings
+        self._certificates = Certificates(settings.certificates)
+        self._proofs = Proofs(
+            settings.resolvers or settings.lookup_resolvers,
+            settings.data_dir / "proofs.json" if settings.data_dir is not None else None,
+        )
+        self._acme = AcmeService(settings, self, self.domains, p2p=self.p2p, owners=self.owners)
+        self._with_settings.cancel()
 
     async def add_domain(self, domain: Domain, *, sets_address: bool | None) -> Domain:
         """See `Domains.add`."""
@@ -351,11 +359,12 @@ class IngressService:
             if self._was_on != self.is_on:
                 self._was_on = self.is_on
                 self.on_switch()
-            if self.is_on:
-                await self._serve(data_dir)
-            else:
-                stop_all(data_dir)
-                await self._wait_until_on()
+            with trio.CancelScope() as self._with_settings:
+                if self.is_on:
+                    await self._serve(data_dir)
+                else:
+                    stop_all(data_dir)
+                    await self._wait_until_on()
 
     async def _wait_until_on(self) -> None:
         """Meanwhile, keep the operator's certificates current for `certificate_for`."""

@@ -29,6 +29,7 @@ class Kind(StrEnum):
     DASHBOARD = "dashboard"
     DESTINATION = "destination"
     HOME_ADDRESS = "home_address"
+    INGRESS = "ingress"
     LOGIN = "login"
     NOTICE = "notice"
 

@@ -130,7 +130,7 @@ def assemble(
     )
     diagnostics = Diagnostics(problems, notifier.reported_elsewhere, local.household)
     vm_views = VmViews(local=local, why=vmm.why, conditions=vmm.conditions, guests=vmm.guests, uses=vmm.uses, names=names)
-    survey = Survey(p2p=p2p, routes=routes, state=state, mesh=network.mesh, is_ingress=settings.ingress.is_on)
+    survey = Survey(p2p=p2p, routes=routes, state=state, mesh=network.mesh, is_ingress=lambda: network.ingress.settings.is_on)
     submitter = IntentSubmitter(local, vm_views, vmm.why, vmm.conditions, vmm.reservations, pack)
     home_addresses = HomeAddresses(local, owners, network.routed)
     node = Node(

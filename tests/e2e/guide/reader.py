@@ -90,13 +90,9 @@ class Reader:
             self.stack.push(registry)
         self._mirrors[name] = f"registry_mirrors = {json.dumps(mirrors)}"
 
-    def follow(self, place: str, *, fails: bool = False) -> str:
-        """Follow `PAGE` of the guide, its section `PAGE: HEADING` or its beginning `PAGE:`, and return what was printed.
-
-        With `fails`, each command that asks must fail after its confirmation.
-        """
-        text = section(place)
-        return self.follow_text(text.replace("# asks first", "--yes  # fails") if fails else text)
+    def follow(self, place: str) -> str:
+        """Follow `PAGE` of the guide, its section `PAGE: HEADING` or its beginning `PAGE:`, and return what was printed."""
+        return self.follow_text(section(place))
 
     def follow_text(self, text: str) -> str:
         blocks, printed = list(fences(text)), ""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 import shutil
 from collections.abc import Iterator
@@ -64,12 +63,6 @@ def nodes_of_the_app(reader: Reader, *, on: str) -> list[str]:
     return [reader.json(on, f"vm show {vm}")["node"] for vm in VMS]
 
 
-def check_only_the_ingress_is_missing(printed: str) -> None:
-    """The ingress role was in attic's configuration, so a recovery fails for the hostname."""
-    assert re.findall(r"Warning: guestbook does not respond at \w+://([^/]+)", printed) == ["guestbook.example.org"]
-    assert "no known node has the ingress role" in printed
-
-
 def test_one_machine_then_two_and_the_loss_of_both(reader: Reader, outside: Outside) -> None:
     home = reader.internet.home("203.0.113.10")
     attic, phone = home.add(f"{LAN}.11"), home.add(f"{LAN}.50")
@@ -100,13 +93,18 @@ def test_one_machine_then_two_and_the_loss_of_both(reader: Reader, outside: Outs
 
     # Only the copy on cellar has this entry, and the backup has not.
     sign(reader, "attic", "after the backup")
-    reader.boot("cellar", home.add(f"{LAN}.12"))
+    reader.boot("cellar", cellar := home.add(f"{LAN}.12"))
     reader.follow("add-machines:")
     attic.unplug()
     reader.machines["attic"].cut_power()
-    printed = reader.follow("recover: One of two machines is lost", fails=True)
-    check_only_the_ingress_is_missing(printed)
+    printed = reader.follow("recover: One of two machines is lost")
+    assert "restored the ingress role of attic" in printed
     assert "<li>after the backup</li>" in printed
+    home.run("nft flush chain ip router ports")
+    for port in (80, 443):
+        home.forward(port, cellar)
+    page = "curl -sL -m 20 http://guestbook.example.org/"
+    reader.wait_for(lambda: "<li>after the backup</li>" in reader.run("visitor", page), "cellar serves the hostname")
     await_app_on_the_lan(reader, phone)
 
     reader.machines["cellar"].cut_power()

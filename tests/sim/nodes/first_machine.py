@@ -1,15 +1,17 @@
-"""The end of some runs with two machines: the first is destroyed, and the user gives two commands on the second."""
+"""The end of some runs with two machines: the first is destroyed, and the user runs `formation recover` on the second."""
 
 import random
 from contextlib import closing
 
+import pytest
 import trio
 
-from formation.client.stranded import StrandedRecovery
+from formation.client.stranded import StrandedRecovery, is_back
 from formation.core.manifest import read_manifest
 from formation.core.model.recovered import manifest_in_force, state_folder
 from formation.state.store.disk import DiskStore
 from formation.testing.store import MemoryDisk, MemoryStore
+from tests.sim.command_line import CommandLine
 from tests.unit.node.nodes import eventually
 
 CHANCE = 0.4
@@ -23,12 +25,38 @@ async def maybe_lose_first(world, user):
     rng = random.Random(f"first machine {world.plan.seed}")
     if world.plan.node_count == 2 and not world.destroyed and rng.random() < CHANCE:
         await trio.sleep(rng.uniform(0, 10))
-        await lose_first(world, user, noticed_s=rng.choice((10, 10, 40)))
+        was_whole = is_whole(world[0])
+        await _destroy_first(world, noticed_s=rng.choice((0, 10, 40)), awaits_copies=True)
+        world.trace(f"USER on n1: {COMMAND}")
+        with pytest.MonkeyPatch.context() as patch:
+            status, messages = await take_over(world, CommandLine(user._terminal, patch).run, "recover --yes")
+        if status and was_whole:
+            world.checks.fail("returns", f"{COMMAND} failed: {messages}")
+        world.checks.fault_count -= 1
         await world.checks.check_return()
 
 
-async def lose_first(world, user, *, noticed_s=10, awaits_copies=True):
-    """Return the result of `vm recover --all`."""
+def is_whole(node):
+    """Whether all services run. A recovery reports one that an interrupted command has left waiting, and so fails."""
+    return all(is_back(node.vm_views.show(vm)) for vm in node.state.view.vms())
+
+
+async def take_over(world, run, line):
+    """Run a command that restarts the second node in a successor. Return its exit status and its messages."""
+
+    async def restart():
+        await world[1].state.lineage.switched.wait()
+        await trio.sleep(1)
+        await restart_in_successor(world, 1)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(restart)
+        status, _, messages = await run(line, at=1)
+        nursery.cancel_scope.cancel()
+    return status, messages
+
+
+async def _destroy_first(world, *, noticed_s, awaits_copies):
     with trio.move_on_after(COPIED_S_MAX * awaits_copies):
         while not all(_is_safe(world, vm) for vm in world[1].state.view.vms()):  # noqa: ASYNC110 - no event says so
             await trio.sleep(1)
@@ -38,8 +66,13 @@ async def lose_first(world, user, *, noticed_s=10, awaits_copies=True):
     await world.cut_power(0)
     await trio.sleep(noticed_s)
     hints = " ".join(warning["hint"] for warning in world[1].status.summary()["warnings"])
-    if 0 in map(world.holder, world.records) and COMMAND not in hints:
+    if noticed_s and 0 in map(world.holder, world.records) and COMMAND not in hints:
         world.checks.fail("reports", f"status does not name the command: {hints}")
+
+
+async def lose_first(world, user, *, awaits_copies=True):
+    """Use the two separate commands, and return the result of `vm recover --all`."""
+    await _destroy_first(world, noticed_s=10, awaits_copies=awaits_copies)
     items = []
 
     def recover_all(cloud):

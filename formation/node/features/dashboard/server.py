@@ -29,6 +29,7 @@ from formation.core.errors import DeniedError, FormationError, HostError, NotFou
 from formation.core.intent import LIFETIME_MS
 from formation.core.model.guest_exec import Frame, Kind
 from formation.node.features.dashboard.bookmarks import RESUME_PATH, joined_secret, split_secret
+from formation.node.features.dashboard.handover import Handover
 from formation.node.features.dashboard.responses import send_file, send_guarded, send_json
 from formation.node.features.dashboard.sessions import BrowserSession, Identity, Sessions, SignedOutError
 from formation.node.features.dashboard.tasks import Tasks
@@ -76,7 +77,8 @@ class Dashboard:
         self._local, self.now_ms = local, local.now_ms
         self.sessions = Sessions(local.settings.data_dir, local.now_ms, self.key_of)
         self.workers = Workers(local.settings.dashboard_worker, local.settings.api_socket)
-        self.tasks = Tasks(self.workers)
+        handover = Handover(local.settings.data_dir, network_id=local.manifest.network_id.hex(), now_ms=local.now_ms)
+        self.tasks = Tasks(self.workers, handover)
         self._api: Application | None = None
         self._listen: Listen | None = None
         self._opening, self._signing = trio.Lock(), trio.Lock()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import secrets
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import structlog
@@ -12,6 +13,7 @@ import trio
 
 from formation.api.dashboard import Action, Failure, Question, Result, Step
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UnavailableError, UsageError
+from formation.node.features.dashboard.handover import Handover
 from formation.node.features.dashboard.sessions import BrowserSession, Identity
 from formation.node.features.dashboard.workers import Worker, Workers
 from formation.supervision import TaskStatus, contained
@@ -61,8 +63,8 @@ class Task:
 class Tasks:
     """A task is known only to sessions of the same user and key. Like commands, several may concern one app."""
 
-    def __init__(self, workers: Workers) -> None:
-        self._workers = workers
+    def __init__(self, workers: Workers, handover: Handover) -> None:
+        self._workers, self._handover = workers, handover
         self._tasks: list[Task] = []
         self._nursery: trio.Nursery | None = None
 
@@ -70,6 +72,10 @@ class Tasks:
         """Hold the tasks until cancelled."""
         try:
             async with trio.open_nursery() as self._nursery:
+                if (stored := await self._handover.take()) is not None:
+                    task = Task(identity=stored.identity, kind="recover", app="", id=stored.task_id)
+                    self._tasks.append(task)
+                    self._nursery.start_soon(self._carry_out, task, Action(kind="recover", app=""), stored.confirmed)
                 task_status.started(None)
                 await trio.sleep_forever()
         finally:
@@ -81,13 +87,14 @@ class Tasks:
 
     def start(self, session: BrowserSession, identity: Identity, action: Action) -> Task:
         """Start an action. It replaces the results for the same app, and declines its unanswered questions."""
-        kind, app = action["kind"], action["app"]
-        if not APP_NAME.fullmatch(app):
+        kind = action["kind"]
+        app = "" if kind == "recover" else action["app"]
+        if kind != "recover" and not APP_NAME.fullmatch(app):
             raise UsageError(f"{app[:64]!r} cannot be the name of an app", hint="use lower-case letters, digits and hyphens")
         running = [task for task in self._tasks if task.is_running]
         own = [task for task in running if (task.identity, task.app) == (identity, app)]
         if any(task.kind == kind and task.question is None for task in own):
-            raise ConflictError(f"this action on {app} is in progress already", hint="wait for its result")
+            raise ConflictError(f"this action on {app or 'the home'} is in progress already", hint="wait for its result")
         if self._nursery is None or len(running) >= RUNNING_COUNT_MAX:
             raise UnavailableError("the node cannot start another action now", hint="wait for those that are in progress")
         for task in (each for each in self.of(identity) if each.app == app and (each.question or not each.is_running)):
@@ -112,14 +119,15 @@ class Tasks:
         """Forget a task that has ended."""
         self._tasks = [task for task in self._tasks if task.is_running or (task.identity, task.id) != (identity, task_id)]
 
-    async def _carry_out(self, task: Task, action: Action) -> None:
-        error: FormationError = UnavailableError(f"the {task.kind} did not finish", hint=f"formation app show {task.app}")
+    async def _carry_out(self, task: Task, action: Action, confirmed: Sequence[str] | None = None) -> None:
+        hint = f"formation app show {task.app}" if task.app else "formation status"
+        error: FormationError = UnavailableError(f"the {task.kind} did not finish", hint=hint)
         try:
             with contained("a dashboard action"), trio.move_on_after(TASK_TIMEOUT_S):
                 try:
-                    async with self._workers.acting(task.identity, action) as worker:
+                    async with self._workers.acting(task.identity, action, confirmed) as worker:
                         while task.is_running:
-                            await _follow(task, worker)
+                            await _follow(task, worker, self._handover)
                 except FormationError as exc:
                     error = exc
         finally:
@@ -128,13 +136,16 @@ class Tasks:
                 task.error = Failure(code=error.code, message=error.message, hint=error.hint)
 
 
-async def _follow(task: Task, worker: Worker) -> None:
+async def _follow(task: Task, worker: Worker, handover: Handover) -> None:
     message = await worker.next_message()
     task.result, task.error = message.get("result"), message.get("error")
     if step := message.get("step"):
         task.waiting = step["text"] if step["kind"] == "waiting" else ""
         if not task.waiting:
             task.steps.append(step)
+    elif "handover" in message:
+        await handover.store(task.id, task.identity, tuple(message["handover"]))
+        await worker.send(b"stored")
     elif question := message.get("question"):
         task.question = question
         with trio.move_on_after(QUESTION_TIMEOUT_S):

@@ -74,9 +74,11 @@ class Workers:
         self._readers = trio.CapacityLimiter(READER_COUNT_MAX)
 
     @asynccontextmanager
-    async def acting(self, identity: Identity, action: Action) -> AsyncIterator[Worker]:
+    async def acting(self, identity: Identity, action: Action, confirmed: Sequence[str] | None = None) -> AsyncIterator[Worker]:
         """Yield the worker of an action. Raises DeniedError or HostError."""
         assignment = Assignment(socket=str(self._socket), key=identity.place, action=action)
+        if confirmed is not None:
+            assignment["confirmed"] = list(confirmed)
         async with _started(self._command, identity, assignment) as worker:
             yield worker
 

@@ -77,10 +77,15 @@ class DomainsApi:
         return {"name": name, "error": await self._ingress.remove_domain(name, account=account)}
 
     def _owner(self, request: RouteRequest) -> str:
-        account = self._local.find_account(request.path["ref"])
-        if (not request.is_local and request.account_id != account) or account not in self._owners.accounts():
-            raise DeniedError(
-                f"only an owner of {self._local.settings.name} can change its domains",
-                hint="if the machine is yours, run the command there",
-            )
-        return account
+        return requesting_owner(self._local, self._owners, request, "domains")
+
+
+def requesting_owner(local: LocalNode, owners: OwnerSettings, request: RouteRequest, what: str) -> str:
+    """Return the account in a request's path. Raises DeniedError unless it owns this node, and the caller may act for it."""
+    account = local.find_account(request.path["ref"])
+    if (not request.is_local and request.account_id != account) or account not in owners.accounts():
+        raise DeniedError(
+            f"only an owner of {local.settings.name} can change its {what}",
+            hint="if the machine is yours, run the command there",
+        )
+    return account

@@ -16,12 +16,13 @@ from formation.net.rotation.watcher import Watcher
 from formation.node.feature import Feature
 from formation.node.features.ingress.api import IngressApi
 from formation.node.features.ingress.domains import DomainsApi
+from formation.node.features.ingress.role import IngressRoles
 from formation.node.observability.prometheus import MetricSnapshot, counter, gauge
 from formation.node.owner.problem import Problem
 from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.local import LocalNode
 from formation.node.queries.problems import START_DELAY_S, certificate_problem
-from formation.supervision import Service, TaskStatus
+from formation.supervision import Service, Task, TaskStatus
 
 INGRESS_OPEN = gauge("formation_ingress_open", "Open ingress connections, to clients and to guests.")
 INGRESS_CONNECTIONS = counter("formation_ingress_connections_total", "Connections accepted by the ingress.")
@@ -33,12 +34,14 @@ def ingress_feature(
     local: LocalNode, ingress: IngressService, api: IngressApi, rotation: Watcher, owners: OwnerSettings
 ) -> Feature:
     """Declare the feature."""
+    roles = IngressRoles(local, ingress, owners)
     return Feature(
         name="ingress",
+        host_tasks=[Task("ingress role", roles.run)],
         port_tasks=[Service("ingress", partial(_serve, local, ingress, rotation))],
-        routes=(*api.routes(), *DomainsApi(local, ingress, owners).routes()),
+        routes=(*api.routes(), *DomainsApi(local, ingress, owners).routes(), *roles.routes()),
         problems=[partial(_ingress, local, ingress)],
-        settings=[partial(_add_domains, ingress)],
+        settings=[partial(_add_domains, ingress), roles.add_to],
         metrics=[partial(_put_ingress, ingress)],
     )
 

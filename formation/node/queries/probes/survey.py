@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 import trio
 
@@ -35,7 +36,7 @@ class Survey:
     """Serves this node's report to members, and keeps theirs."""
 
     def __init__(
-        self, *, p2p: P2pService, routes: Routes | None, state: StateService, mesh: MeshService, is_ingress: bool
+        self, *, p2p: P2pService, routes: Routes | None, state: StateService, mesh: MeshService, is_ingress: Callable[[], bool]
     ) -> None:
         self._p2p, self._state, self._mesh, self._is_ingress = p2p, state, mesh, is_ingress
         self._routes = routes
@@ -108,7 +109,7 @@ class Survey:
             is_behind_nat=not any(family.nat is NatKind.NONE for family in public or reach.families),
             is_relay=reach.serves_as_relay,
             is_mesh_relay=paths is not None and paths.relay.is_serving,
-            is_ingress=self._is_ingress,
+            is_ingress=self._is_ingress(),
         )
 
     def _link(self, node_id: NodeId, addresses: tuple[str, ...]) -> Link:

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from formation.cli.cluster.voter import _checked, _name_admitted
+from formation.cli.cluster.voter import _name_admitted
+from formation.client.voters import _checked
 from formation.core.codec import encode
 from formation.core.errors import ConflictError
 from formation.core.event.state import Seat

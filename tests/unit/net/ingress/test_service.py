@@ -77,6 +77,22 @@ async def test_a_port_conflict_with_a_vm_names_the_other_side(tmp_path: Path) ->
             nursery.cancel_scope.cancel()
 
 
+async def test_new_settings_start_and_stop_the_proxy(tmp_path: Path) -> None:
+    net = NetService(data_dir=tmp_path, public_address="127.0.0.1", rng=random.SystemRandom())
+    off, port, switches = IngressSettings(data_dir=tmp_path), free_port(), []
+    with trio.fail_after(TIMEOUT_S):
+        async with trio.open_nursery() as nursery:
+            service = await nursery.start(running, zone().names, net, off)
+            service.on_switch = lambda: switches.append(service.is_on)
+            service.configure(IngressSettings(is_on=True, http_port=port, https_port=0, data_dir=tmp_path))
+            async with await asked(port, CLOSING) as client:
+                assert status_of(await read_all(client)) == 404
+            service.configure(off)
+            await until(lambda: not pids_under(tmp_path))
+            assert switches == [True, False]
+            nursery.cancel_scope.cancel()
+
+
 async def test_routes_follow_the_state_and_outlive_the_node(tmp_path: Path) -> None:
     """A drain waits for a request that an earlier node process's HAProxy is still serving."""
     port, began, go_on = free_port(), trio.Event(), trio.Event()

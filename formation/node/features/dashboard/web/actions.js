@@ -71,7 +71,7 @@ export class Actions {
   }
 
   async start(action) {
-    if (action.kind !== "deploy") location.hash = `#/app/${action.app}`;
+    if (action.kind !== "deploy") location.hash = pageOf(action);
     this.#refusal = null;
     try {
       const task = await (await post("tasks", JSON.stringify(action))).json();
@@ -88,7 +88,7 @@ export class Actions {
   async answer(task, isConfirmed) {
     try {
       await post(`tasks/${task.id}/${isConfirmed ? "confirm" : "cancel"}`);
-      if (isConfirmed) location.hash = `#/app/${task.app}`;
+      if (isConfirmed) location.hash = pageOf(task);
       if (isConfirmed) focus(`task-${task.id}`);
     } catch (error) {
       this.#refuse(task, error);
@@ -120,6 +120,10 @@ export class Actions {
     this.draft = { ...this.draft, ...changed };
     this.#paint();
   }
+}
+
+function pageOf({ app }) {
+  return app ? `#/app/${app}` : "#/";
 }
 
 /** Move the focus to an element as soon as it exists. That also scrolls to it, and makes a screen reader read it. */

@@ -7,6 +7,9 @@ const BACKUPS = { label: "Restore…", section: "backups" };
 const RESTART = { label: "Restart", kind: "restart" };
 const BACK_UP = { label: "Back up now", kind: "backup" };
 const RELEASES = { label: "Roll back…", section: "releases" };
+const RECOVER = { label: "Recover…", kind: "recover" };
+// These problems concern no single app.
+const HOME_FIXES = { node: [RECOVER], quorum: [RECOVER], recovery: [{ ...RECOVER, label: "Try again" }] };
 const FIXES = {
   service: [LOG, RESTART, BACKUPS],
   job: [LOG, { label: "Start", kind: "start" }],
@@ -23,12 +26,13 @@ const FIXES = {
 };
 
 export function fixesOf({ kind, app, owner }, rights) {
+  if (Object.hasOwn(HOME_FIXES, kind)) return rights.may_act ? HOME_FIXES[kind] : [];
   if (!app || owner !== rights.account) return [];
   return (Object.hasOwn(FIXES, kind) ? FIXES[kind] : []).filter((fix) => rights.may_act || fix === LOG);
 }
 
 export function fixes(model, warning, act) {
-  const { app } = warning;
+  const { app = "" } = warning;
   const button = ({ label, kind, section }) =>
     h("button.button", { onclick: () => (kind ? act.start({ kind, app }) : act.reveal(app, section)) }, label);
   const found = fixesOf(warning, model.rights);

@@ -11,7 +11,8 @@ const MARKS = { good: "✓", busy: "!", bad: "✕", idle: "–" };
 // A command within a hint ends at punctuation, or where the sentence goes on.
 const COMMAND = /(\bformation(?: (?!(?:and|on|or|shows)\b)[^\s;,()]+)+)/u;
 
-export function homePage(model, isStale, act) {
+/** `panels` are those of the actions that concern no single app. */
+export function homePage(model, isStale, act, panels = []) {
   const { summary, warnings, apps } = model.overview;
   const vmsOf = (app) => model.vms.filter((vm) => vm.vm_id in app.vms);
   const shown = apps.filter((app) => passes(model.filter, app.name, app.state.text, ...vmsOf(app).map((vm) => vm.spec.name)));
@@ -19,6 +20,7 @@ export function homePage(model, isStale, act) {
   const hasOwners = new Set(apps.map((app) => app.owner)).size > 1;
   return h("div.column", { key: "home" }, [
     !isStale && headline(summary),
+    panels,
     warningList(model, warnings.filter((each) => !each.part_of), act),
     shown.map((app) => appCard(app, vmsOf(app), hasOwners, app.owner === model.rights.account)),
     apps.length > 0 && !shown.length && nothing("No app matches."),

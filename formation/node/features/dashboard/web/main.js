@@ -11,6 +11,7 @@ import { h, patch } from "./dom.js";
 import { headline, homePage } from "./home.js";
 import { STALE_MS, emptyModel, isRenewal, withEvents, withPoll } from "./model.js";
 import { clusterPage, nodePage, nothing, pill } from "./panels.js";
+import { taskPanel } from "./task.js";
 import { duration } from "./text.js";
 import { vmPage } from "./vm.js";
 import { VmFeed } from "./vm_feed.js";
@@ -66,9 +67,13 @@ function content(isStale) {
   if (kind === "node") return nodePage(model, id);
   if (kind === "app") return appPage(model, id, appFeed, actions);
   if (kind === "deploy") return deployPage(model, actions);
-  if (kind !== "vm") return homePage(model, isStale, actions);
+  if (kind !== "vm") return homePage(model, isStale, actions, recoveryPanels());
   const vm = model.vms.find((one) => one.vm_id === id);
   return vm ? vmPage(model, vm, vmFeed, vmFeed) : nothing("VM not found. It may have been deleted.");
+}
+
+function recoveryPanels() {
+  return actions.tasksOf("").filter((task) => task.kind === "recover").map((task) => taskPanel(task, actions));
 }
 
 function route() {

@@ -18,6 +18,7 @@ const TITLES = {
   remove: "Removal",
   restore: "Restore",
   deploy: "Deployment",
+  recover: "Recovery",
 };
 const RECENT_S = 60;
 const MARKS = { done: "✓", failed: "✕", warning: "!" };

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from formation.core.errors import ConflictError, NotFoundError, UnavailableError, UsageError
 from formation.node.features.dashboard import tasks as module
 from formation.node.features.dashboard import workers
+from formation.node.features.dashboard.handover import LIFETIME_MS, Handover
 from formation.node.features.dashboard.sessions import BrowserSession
 from formation.node.features.dashboard.tasks import Tasks
 from tests.unit.node.features.dashboard.test_sessions import PHONE
@@ -25,8 +26,9 @@ read answer; echo '{"result": {"text": "'$answer'"}}'
 
 
 @asynccontextmanager
-async def running(script):
-    tasks = Tasks(workers.Workers(("sh", "-c", f"read assignment; {script.strip()}"), Path("/nowhere")))
+async def running(script, directory=Path("/nowhere"), *, network_id="old", now_ms=0):
+    handover = Handover(directory, network_id=network_id, now_ms=lambda: now_ms)
+    tasks = Tasks(workers.Workers(("sh", "-c", f"read -r assignment; {script.strip()}"), Path("/nowhere")), handover)
     async with trio.open_nursery() as nursery:
         await nursery.start(tasks.run)
         yield tasks
@@ -66,6 +68,20 @@ async def test_a_worker_that_fails_is_never_a_success(script):
         task = start(tasks)
         await eventually(lambda: not task.is_running)
         assert (task.result, task.error["message"]) == (None, "the dashboard's worker has ended unexpectedly")
+
+
+@pytest.mark.parametrize(
+    ("network_id", "now_ms", "goes_on"), [("new", 1, True), ("old", 1, False), ("new", LIFETIME_MS, False)]
+)
+async def test_a_recovery_goes_on_once_and_only_right_after_its_takeover(tmp_path, network_id, now_ms, goes_on):
+    async with running("""echo '{"handover": ["canary"]}'; read stored; echo '{"result": {"text": ""}}'""", tmp_path) as tasks:
+        first = start(tasks, kind="recover", app="")
+        await eventually(lambda: not first.is_running)
+    script = """case $assignment in *'"confirmed":["canary"]'*) echo '{"result": {"text": "done"}}';; esac"""
+    for expected in ([(first.id, {"text": "done"})] * goes_on, []):
+        async with running(script, tmp_path, network_id=network_id, now_ms=now_ms) as tasks:
+            await eventually(lambda: not any(task.is_running for task in tasks.of(OWNER)))
+            assert [(task.id, task.result) for task in tasks.of(OWNER)] == expected
 
 
 async def test_actions_are_limited():

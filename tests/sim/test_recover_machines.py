@@ -1,0 +1,250 @@
+"""What `formation recover` does about a lost machine itself: its seat, its membership and its ingress role."""
+
+import json
+from dataclasses import replace
+from functools import partialmethod
+
+import pytest
+import trio
+
+from formation.api.dns import GET_INGRESS, LIST_LOST_ROLES, SET_INGRESS_ROLE
+from formation.api.node import for_people
+from formation.cli.dashboard.recovery import recover
+from formation.core.errors import UsageError
+from formation.net.ingress.settings import IngressSettings
+from formation.node.features.ingress.role import IngressRoles
+from tests.sim.command_line import CommandLine
+from tests.sim.nodes.app_backups import rows_of
+from tests.sim.nodes.first_machine import take_over
+from tests.sim.nodes.inbox import claim
+from tests.sim.nodes.plan import APP, Plan
+from tests.sim.nodes.run import run
+from tests.sim.test_app_backups import DB, more_rows
+from tests.unit.node.nodes import OTHER, USER, Nodes, eventually
+
+pytestmark = pytest.mark.slow
+deep = pytest.mark.deep("faults")
+ACME = "https://acme.invalid/directory"
+
+
+class Browser:
+    """Stands for the channel to a dashboard whose owner confirms everything."""
+
+    def __init__(self):
+        self.plans, self.warnings = [], []
+        self.warn = self.warnings.append
+
+    def confirm(self, _title, *, plan, **_):
+        self.plans.append(plan)
+
+    def report(self, _progress):
+        pass
+
+
+def play(story, *, voter_count, node_count=None, lost=0, admins=None, owners=(), seed=1):
+    """Deploy an app on the machine `lost`, and run `story(world, command, do)`. `admins` are the nodes that trust its owner."""
+    count = node_count or voter_count
+
+    async def whole(world, user):
+        world.admins = dict.fromkeys(range(count) if admins is None else admins, frozenset({USER.account_id}))
+        await world.found()
+        for index, node in world.running.items():
+            await claim(node, dict(owners).get(index, USER))
+
+        async def do(command, at=0):
+            return await user._terminal.run(command, at)
+
+        if lost is not None:
+            others = [index for index in world.running if index != lost]
+            for index in others:
+                await world.client(index).post("/v1/cordon", b'{"cordon": "cordoned"}')
+            compose = {"name": APP, "x-formation": {"failover": "off"}, "services": {"db": DB}, "volumes": {"data": {}}}
+            (user._directory / "compose.yaml").write_text(json.dumps(compose))
+            await do(lambda cloud: cloud.apps.up(user._directory, environ={}, yes=True))
+            await more_rows(world)
+            for index in others:
+                await world.client(index).post("/v1/cordon", b'{"cordon": "open"}')
+        world.quiet.add("db")
+        await trio.sleep(130)
+        with pytest.MonkeyPatch.context() as patch:
+            await story(world, CommandLine(user._terminal, patch).run, do)
+        world.checks.ended.set()
+
+    fields = {"services": {"db": DB}, "stateful": ("db",), "quiet": (), "episodes": (), "sync_slowdown": 5}
+    result = run(Plan(seed=seed, node_count=count, voter_count=voter_count, **fields), play=whole)
+    assert not result.check, result.describe()
+
+
+async def lose(world, index):
+    world.checks.fault_count += 1
+    await world.cut_power(index)
+
+
+def problems(world, index):
+    return [each["text"] for each in for_people(world[index].status.summary()["warnings"]) if "kind" in each]
+
+
+def voters(world, index):
+    return sorted(voter.name for voter in world[index].state.status().voters)
+
+
+def test_one_of_three_voters_leaves_no_problem_and_can_come_back_without_its_old_app():
+    async def story(world, command, do):
+        rows = rows_of(world)
+        await lose(world, 0)
+        status, _, plan = await command("recover", at=1)
+        assert (status, "n0 is removed from the cluster" in plan, "needs both of the 2" in plan) == (2, True, True), plan
+        status, _, messages = await command("recover --yes", at=1)
+        assert (status, "Warning" in messages, voters(world, 1), rows_of(world)) == (0, False, ["n1", "n2"], rows), messages
+        await trio.sleep(120)
+        assert problems(world, 1) == problems(world, 2) == []
+
+        await world.boot_machines(0)
+        await trio.sleep(120)
+        assert len(world.processes("db")) == 1
+        for line in (f"voter admit {world.node_ids[0]}", "voter add n0"):
+            assert (f"formation {line}" in messages, (await command(line, at=1))[0]) == (True, 0)
+        await eventually(lambda: voters(world, 0) == ["n0", "n1", "n2"])
+        assert (len(world.processes("db")), rows_of(world)) == (1, rows)
+
+    play(story, voter_count=3)
+
+
+def test_one_tap_does_the_same_with_the_same_plan():
+    async def story(world, command, do):
+        await lose(world, 2)
+        plan, browser = (await command("recover"))[2], Browser()
+        assert (await do(lambda cloud: recover(cloud, browser, None)))["text"] == "Everything is recovered."
+        (shown,) = browser.plans
+        assert all(line.partition(" that is ")[0] in plan for line in shown)
+        assert (voters(world, 0), len(world.processes("db")), browser.warnings) == (["n0", "n1"], 1, [])
+
+    play(story, voter_count=3, lost=2)
+
+
+@deep
+@pytest.mark.parametrize(
+    ("line", "options"),
+    [
+        ("recover --yes --keep-machines", {"voter_count": 3}),
+        ("recover --yes", {"voter_count": 3, "owners": {2: OTHER}}),
+        # Three voters would tolerate no Byzantine one.
+        ("recover --yes", {"voter_count": 4}),
+    ],
+)
+def test_a_voter_stays_if_its_removal_is_unwanted_or_unsafe(line, options):
+    async def story(world, command, _):
+        await lose(world, 2)
+        status, _, messages = await command(line)
+        assert (status, "n2" in voters(world, 0), len(world.processes("db"))) == (0, True, 1), messages
+        assert "formation voter remove n2 --dismiss" in messages
+
+    play(story, lost=2, **options)
+
+
+@deep
+def test_a_machine_stays_while_an_app_waits_for_it(monkeypatch):
+    async def story(world, command, _):
+        await lose(world, 2)
+        with monkeypatch.context() as patch:
+            patch.setattr("formation.client.stranded.StrandedRecovery._recover", lambda _, item: replace(item, problem="no"))
+            status, _, messages = await command("recover --yes")
+        assert (status, "n2 stays in the cluster" in messages, len(voters(world, 0))) == (1, True, 3), messages
+
+    play(story, voter_count=3, lost=2)
+
+
+@deep
+def test_a_removal_that_needs_the_other_voter_names_the_command():
+    async def story(world, command, _):
+        await lose(world, 2)
+        status, _, messages = await command("recover --yes", at=1)
+        assert (status, "on n0: formation voter approve n2" in messages) == (1, True), messages
+        assert ((await command("recover --yes"))[0], voters(world, 0)) == (0, ["n0", "n1"])
+
+    play(story, voter_count=3, lost=2, admins=(1, 2))
+
+
+def test_a_lost_second_machine_without_a_vote_is_dismissed_too():
+    async def story(world, command, _):
+        await lose(world, 1)
+        status, _, messages = await command("recover --yes")
+        await trio.sleep(120)
+        assert (status, "removed n1" in messages, len(world.processes("db"))) == (0, True, 1), messages
+        assert not [text for text in problems(world, 0) if "n1" in text]
+
+    play(story, voter_count=1, node_count=2, lost=1)
+
+
+@pytest.mark.parametrize("voter_count", [1, pytest.param(3, marks=deep)])
+def test_the_end_of_a_lost_machines_backups_is_not_silent(tmp_path, voter_count):
+    async def story(world, command, do):
+        await do(lambda cloud: (cloud.backups.targets.add("usb", str(tmp_path)), cloud.apps.backup(APP)))
+        await lose(world, 0)
+        status, messages = await take_over(world, command, "recover --yes")
+        assert (status, "the target usb gets no backups without n0" in messages) == (0, True), messages
+        status, _, messages = await command(f"recover --from {tmp_path} --yes", at=1)
+        assert (status, "gets no backups" in messages) == (0, False), messages
+        status, output, messages = await command(f"app backup {APP} -o json", at=1)
+        assert (status, output.count('"usb"')) == (0, 1), messages
+        await trio.sleep(120)
+        assert problems(world, 1) == []
+
+    play(story, voter_count=voter_count, node_count=max(2, voter_count))
+
+
+async def configure_role(world, index):
+    """Simulated nodes have no configuration file, and run no task that uses the machine."""
+    node = world[index]
+    node.network.ingress.configure(IngressSettings(is_on=True, https_port=8443, acme=ACME, port_ranges=((5432, 5432),)))
+    with trio.move_on_after(5):
+        await IngressRoles(node.local, node.network.ingress, node.owners).run()
+
+
+def role_of(world, index):
+    settings = world[index].network.ingress.settings
+    return settings.is_on, settings.https_port, settings.acme, settings.port_ranges
+
+
+def test_a_survivor_takes_the_ingress_role_over_for_good_until_its_owner_drops_it():
+    async def story(world, command, do):
+        await configure_role(world, 0)
+        role = role_of(world, 0)
+        assert "ingress" not in (await command("recover", at=1))[2]
+        world.destroyed.add(0)
+        await lose(world, 0)
+        status, _, plan = await command("recover", at=1)
+        assert (status, "It restores the ingress role of n0" in plan, f"the terms of {ACME}" in plan) == (2, True, True), plan
+        assert not role_of(world, 1)[0]
+        status, messages = await take_over(world, command, "recover --yes")
+        assert (status, role_of(world, 1)) == (0, role), messages
+        await world.kill(1)
+        await world.boot_machines(1)
+        await eventually(lambda: 1 in world.running and world[1].state.status().has_quorum)
+        assert role_of(world, 1) == role
+        assert (await command("net drop-ingress", at=1))[0] == 0
+        assert not (await do(lambda cloud: cloud.api.fetch(GET_INGRESS), 1))["is_ingress"]
+        assert await do(lambda cloud: cloud.api.fetch(LIST_LOST_ROLES, USER.account_id), 1) == {"roles": []}
+
+    play(story, voter_count=1, node_count=2)
+
+
+def test_a_new_machine_gets_the_ingress_role_from_a_backup(tmp_path, monkeypatch):
+    roles = []
+
+    async def old(world, command, do):
+        await configure_role(world, 0)
+        roles.append(role_of(world, 0))
+        await do(lambda cloud: (cloud.backups.targets.add("usb", str(tmp_path)), cloud.apps.backup(APP)))
+
+    async def new(world, command, do):
+        status, _, messages = await command(f"recover --from {tmp_path} --yes")
+        assert (status, "It restores the ingress role of n0" in messages, [role_of(world, 0)]) == (0, True, roles), messages
+        role = {"node_id": "", "node": "", "http_port": 80, "https_port": 443, "trusted_proxies": ["::1%\n  bind :22"]}
+        with pytest.raises(UsageError, match="trusted proxy is invalid"):
+            await do(lambda cloud: cloud.api.post(SET_INGRESS_ROLE, USER.account_id, body={"role": role}))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Nodes, "__init__", partialmethod(Nodes.__init__, first_key=100))
+        play(old, voter_count=1)
+    play(new, voter_count=1, lost=None, seed=2)
