@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from formation.apps.deploy.data.move_record import MoveRecord, has_started, read_handover, read_move
+from formation.apps.deploy.data.move_record import HandoverRecord, MoveRecord, has_started, read_handover, read_move
 from formation.apps.deploy.data.request import Request
 from formation.apps.deploy.plan_files import plan_files
 from formation.apps.deploy.proposal import AppPlan
@@ -69,7 +69,7 @@ def plan_move(session: AppSession, images: ImageSession, app: AppDefinition, req
         request, local_images=find_images(docker, inventory, app), freed_ports=_ports_in_use(inventory), is_move=True
     )
     missing = {each.destination for each in named_copies(app, inventory)} - observed.volumes.keys()
-    return _with_move(move, plan_files(session, images, _creating(app, missing), request))
+    return _with_move(move, plan_files(session, images, _creating(app, missing), request), handover)
 
 
 def is_copied(record: MoveRecord, inventory: Inventory, observed: Observed) -> bool:
@@ -106,7 +106,7 @@ def _bind_mount_volumes(plan: AppPlan) -> set[str]:
     return volumes
 
 
-def _with_move(move: Move, plan: AppPlan) -> AppPlan:
+def _with_move(move: Move, plan: AppPlan, handover: HandoverRecord | None) -> AppPlan:
     """Add the move to the plan of an ordinary deployment."""
     assert plan.definition is not None
     # In the files' own volumes, the external ones are still marked.
@@ -116,7 +116,6 @@ def _with_move(move: Move, plan: AppPlan) -> AppPlan:
     findings = survey(app, inventory, copies)
     with_data = {name for name, volume in observed.volumes.items() if volume.node_id or volume.written_ms}
     moved_before = move.record.volumes if move.record else ()
-    handover = read_handover(move.session)
     foreign = with_data - {*observed.own_volumes, *moved_before, *(handover.volumes if handover else ())}
     skipped = [each for each in copies if each.destination in foreign]
     for copy in skipped:

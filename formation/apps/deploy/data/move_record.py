@@ -13,6 +13,7 @@ from formation.apps.planning.observed import Observed
 from formation.client.images.lookup import read_value
 from formation.client.images.session import ImageSession
 from formation.core.app import is_auxiliary
+from formation.core.model.workload.docker_moves import HANDOVER_KEY_PREFIX, MOVE_KEY_PREFIX
 from formation.core.spec import Desired
 
 
@@ -125,8 +126,8 @@ def has_started(observed: Observed) -> bool:
 
 
 def _key(session: AppSession) -> str:
-    return f"app-move/{session.name}"
+    return MOVE_KEY_PREFIX + session.name
 
 
 def _handover_key(session: AppSession) -> str:
-    return f"app-handover/{session.name}"
+    return HANDOVER_KEY_PREFIX + session.name

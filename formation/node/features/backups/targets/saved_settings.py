@@ -15,6 +15,7 @@ from formation.core.event.packing import unpack
 from formation.core.model import activity, recovery, vm_networks
 from formation.core.model.images import builds, tag
 from formation.core.model.saved_settings import SavedSettings
+from formation.core.model.workload import docker_moves
 from formation.core.model.workload.clone import clone_prefix
 from formation.core.model.workload.workflow import update_name
 from formation.core.spec import Desired
@@ -30,8 +31,8 @@ UNSAVED_PREFIXES = (
     activity.KEY_PREFIX,
     recovery.KEY_PREFIX,
     entries.KEY_PREFIX,
-    "app-move/",
-    "app-handover/",
+    docker_moves.MOVE_KEY_PREFIX,
+    docker_moves.HANDOVER_KEY_PREFIX,
     tag.KEY_PREFIX,
     tag.LIST_KEY_PREFIX,
     builds.BUILDS_KEY_PREFIX,
