@@ -22,6 +22,7 @@ from tests.sim.nodes.early_start import SHORT_BLOCK_S, check_completion, start_e
 from tests.sim.nodes.faults import Faults
 from tests.sim.nodes.first_machine import maybe_lose_first
 from tests.sim.nodes.kept_projects import hide_directory
+from tests.sim.nodes.last_loss import maybe_lose_one_of_many
 from tests.sim.nodes.lost_volumes import lose_volume
 from tests.sim.nodes.memory_hog import maybe_hog_memory
 from tests.sim.nodes.pinned import maybe_cut_off_pinned
@@ -167,5 +168,6 @@ async def _play(world, user):
     await back_up_and_restore(world, user)
     await maybe_hog_memory(world)
     await maybe_recover_from_stale_state(world, user)
+    await maybe_lose_one_of_many(world, user)
     world.trace("END")
     world.checks.ended.set()

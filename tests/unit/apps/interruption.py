@@ -22,7 +22,7 @@ class Interruption:
 
         def post_intent(client, raw):
             intent = parse_intent(raw).intent
-            if intent.verb.startswith(("workflow.", "app.project_kept")) or KEY_PREFIX in intent.object_id:
+            if intent.verb.startswith("workflow.") or KEY_PREFIX in intent.object_id:
                 return post(client, raw)
             while isinstance(client._transport, InProcessTransport) and self._steps_left <= 0 and not self._kills:
                 trio.from_thread.run(trio.sleep, 1)
