@@ -6,9 +6,11 @@ gets a response. The entry names only the app, because a hostname in a label is 
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import TypedDict
 
+from formation.api.node import GET_STATUS
 from formation.api.vms import ShownVm
 from formation.apps.engine.records import list_apps
 from formation.apps.recovery.app_settings import value_keys
@@ -17,14 +19,18 @@ from formation.apps.recovery.visits import Result, Visit, visit_all
 from formation.apps.status.app_status import app_vms
 from formation.client.backups.targets import Targets
 from formation.client.intents import Account
+from formation.client.polling import poll
 from formation.client.stranded import is_back
-from formation.client.vms.condition import is_one_off, service_of
+from formation.client.vms.condition import is_failing, is_one_off, service_of
 from formation.client.vms.updates import spec_of
 from formation.core.app import is_auxiliary, is_clone
 from formation.core.errors import FormationError
 from formation.core.model.recovery import Part, part_of, pending_key
 from formation.core.units import format_names
 
+# A boot on a small machine, and then that of a service which waits for the first.
+START_TIMEOUT_S = 180.0
+POLL_S = 1.0
 _NAMED_COUNT_MAX = 4
 
 
@@ -64,7 +70,7 @@ def is_left_stopped(vm: ShownVm) -> bool:
 def examine_home(account: Account) -> Outcome:
     """Find the services and the backup targets that do not work, and try each URL."""
     api, owner, outcome = account.api, account.account_id, Outcome()
-    members = {app.name: app_vms(api, owner, app.name) for app in list_apps(api, owner) if not is_clone(app)}
+    members = _settled_members(account)
     running = {name: [vm for vm in vms if vm["spec"]["desired"] == "running"] for name, vms in members.items()}
     for name, vms in members.items():
         if down := [f"{service_of(vm)} ({vm['reason'] or vm['phase']})" for vm in running[name] if not is_back(vm)]:
@@ -77,6 +83,26 @@ def examine_home(account: Account) -> Outcome:
         outcome.warnings.append(f"the target {row['name']} gets no backups without {row['node']}; to change that: {fix}")
     _try_urls(account, find_urls(api, owner, running), outcome)
     return outcome
+
+
+def _settled_members(account: Account) -> dict[str, list[ShownVm]]:
+    """Return the VMs of each app. Those that the outage has stopped on a survivor may still be starting, and get some time."""
+    api, owner = account.api, account.account_id
+
+    def read() -> dict[str, list[ShownVm]]:
+        return {app.name: app_vms(api, owner, app.name) for app in list_apps(api, owner) if not is_clone(app)}
+
+    for members in poll(read, timeout_s=START_TIMEOUT_S, interval_s=POLL_S):
+        stranded = api.fetch(GET_STATUS)["stranded_vms"]
+        if not any(_is_starting(vms, stranded) for vms in members.values()):
+            break
+    return members
+
+
+def _is_starting(vms: Sequence[ShownVm], stranded: Collection[str]) -> bool:
+    late = [vm for vm in vms if not is_back(vm)]
+    is_stuck = any(vm["vm_id"] in stranded or is_failing(vm["phase"], vm["reason"]) or vm["phase"] == "failed" for vm in late)
+    return bool(late) and not is_stuck
 
 
 def _try_urls(account: Account, visits: dict[str, list[Visit]], outcome: Outcome) -> None:

@@ -12,6 +12,7 @@ from formation.core.model.recovered import manifest_in_force, state_folder
 from formation.state.store.disk import DiskStore
 from formation.testing.store import MemoryDisk, MemoryStore
 from tests.sim.command_line import CommandLine
+from tests.sim.nodes.early_start import check_completion
 from tests.unit.node.nodes import eventually
 
 CHANCE = 0.4
@@ -34,6 +35,9 @@ async def maybe_lose_first(world, user):
             world.checks.fail("returns", f"{COMMAND} failed: {messages}")
         world.checks.fault_count -= 1
         await world.checks.check_return()
+        # Until its data has arrived, a VM cannot repair the only copy, which a later step may damage.
+        if world.plan.starts_early:
+            await check_completion(world)
 
 
 def is_whole(node):
