@@ -59,8 +59,8 @@ class LibraryOwner(FolderOwner):
         await eventually(lambda: self.world[0].status.summary()["stranded_vms"], 300)
 
 
-def check(story):
-    result = play(story, seed=FIRST_FOLDER_SEED, node_count=2, owner_type=LibraryOwner)
+def check(story, **options):
+    result = play(story, seed=FIRST_FOLDER_SEED, node_count=2, owner_type=LibraryOwner, **options)
     assert not result.check, result.describe()
 
 
@@ -86,6 +86,17 @@ def test_a_library_on_a_moved_disk_is_part_of_the_question_but_an_unmounted_one_
         assert f"web of {APP} was stopped, and stays so" in messages
 
     check(story)
+
+
+def test_the_plan_has_the_libraries_before_the_cluster_is_taken_over():
+    async def story(owner):
+        await owner.set_up([])
+        await owner.destroy_machine()
+        owner.mount_disk(0)
+        status, _, plan = await owner.command("recover")
+        assert (status, "takes the cluster over" in plan, f"read access to {MEDIA}" in plan) == (2, True, True), plan
+
+    check(story, voter_count=2)
 
 
 def test_a_browser_grants_no_folder_and_names_the_command():

@@ -20,7 +20,7 @@ OTHER_BACKUP_COUNT = 16
 OTHER_INTERVAL_S = 4
 
 
-def play(story, *, seed=1, node_count=1, mutation=None, owner_type=Owner, **options):
+def play(story, *, seed=1, node_count=1, voter_count=1, mutation=None, owner_type=Owner, **options):
     """Run `story(owner)`, and return the `Result`."""
     patches = []
 
@@ -31,7 +31,7 @@ def play(story, *, seed=1, node_count=1, mutation=None, owner_type=Owner, **opti
         world.checks.ended.set()
 
     fields = {"services": {}, "stateful": (), "quiet": SERVICES, "episodes": (), "sync_slowdown": 5}
-    return nodes.run(Plan(seed=seed, node_count=node_count, voter_count=1, **fields), patches.append, play=whole)
+    return nodes.run(Plan(seed=seed, node_count=node_count, voter_count=voter_count, **fields), patches.append, play=whole)
 
 
 @functools.cache
