@@ -114,7 +114,9 @@ def _try_urls(account: Account, visits: dict[str, list[Visit]], outcome: Outcome
             outcome.urls.append(TriedUrl(app=name, service=visit.service, url=visit.url, result=finding.result.value))
             if finding.result is Result.SILENT:
                 silent_apps.add(name)
-                text = f"{name} does not respond at {visit.url}: {visit.problem or finding.cause}"
+                # The node's finding is from before the visits, so it is out of date once the proxy serves the URL.
+                cause = finding.cause if finding.hint else visit.problem or finding.cause
+                text = f"{name} does not respond at {visit.url}: {cause}"
                 outcome.shortfalls.append(Shortfall(text, finding.hint or f"formation app show {name}"))
     if unproven := [visit.url for visit, finding in findings.items() if finding.result is Result.ONLY_HERE]:
         names = format_names(unproven, count_max=_NAMED_COUNT_MAX)

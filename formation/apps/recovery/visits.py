@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 import httpx
 
 from formation.client.polling import poll
+from formation.core.linux.private_ranges import is_private
 from formation.core.units import format_endpoint
 
 WEB_PORTS = {"https": 443, "http": 80}
@@ -101,7 +102,7 @@ class Visitor:
         assert parts.port is not None
         if not (cause := self._why_unserved(url, f"{parts.scheme}://{format_endpoint(address, parts.port)}")):
             return Finding(Result.RESPONDS)
-        if ip_address(address).is_global:
+        if not (is_private(address) or ip_address(address).is_loopback):
             return Finding(Result.ONLY_HERE)
         hint = f"point {hostname} to this machine, or give this machine the address {address}"
         return Finding(Result.SILENT, f"this machine serves it, but its name leads to {address}: {cause}", hint)

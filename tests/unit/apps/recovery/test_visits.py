@@ -76,6 +76,13 @@ def test_a_hostname_needs_a_route_at_the_proxy_and_must_not_lead_to_the_lost_mac
     assert (finding.result, cause in finding.cause) == (result, True), finding
 
 
+def test_a_router_that_does_not_forward_its_own_clients_is_no_failure(monkeypatch):
+    monkeypatch.setattr(visits, "_resolve", lambda _: "203.0.113.10")
+    monkeypatch.setattr(visits.Visitor, "_why_unserved", lambda _, __, origin: "refused" * ("203.0.113.10" in origin))
+    visit = Visit(service="web", url="http://wiki.home.test/", origins=("http://127.0.0.1:80",))
+    assert visits.Visitor().visit(visit).result is Result.ONLY_HERE
+
+
 def test_only_what_this_machine_can_reach_is_tried():
     urls = ["192.168.1.53", "http://192.168.1.53:80/", "no address on the LAN", "udp://10.0.0.1:53", "tcp://INGRESS:22"]
     endpoints = [Endpoint("dns", url) for url in (*urls, "http://192.168.1.11:8080/")]
