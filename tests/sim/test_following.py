@@ -100,7 +100,7 @@ def story(*, node_count=1, voter_count=1):
 async def test_a_repeated_command_attaches_through_any_node_and_nobody_else_can(me):
     await me.up()
     me.edit(VERSION="1")
-    await me.up_until(3)
+    await me.up_until(4)
     await me.up(at=1)
     assert me.lines[0] == "following release 2, which is in progress"
     assert any("backed up" in line for line in me.lines)
@@ -113,7 +113,7 @@ async def test_a_repeated_command_attaches_through_any_node_and_nobody_else_can(
 
     assert (await me.terminal.run(spy, 0))["reports"] == []
     with pytest.raises(Interrupted):
-        await me.terminal.run(lambda cloud: cloud.apps.rollback(APP), 0, intent_count_max=3, kills=True)
+        await me.terminal.run(lambda cloud: cloud.apps.rollback(APP), 0, intent_count_max=4, kills=True)
     await me.terminal.run(lambda cloud: cloud.apps.rollback(APP), 0)
     assert (await me.outcomes(), me.versions()) == (["applied"] * 3, ["0", "0"])
 
@@ -140,7 +140,7 @@ async def test_a_release_that_ctrl_c_or_an_older_client_has_left_is_notified(me)
     await me.up()
     for number, kills in ((2, False), (4, True)):
         me.edit(VERSION=str(number))
-        await me.up_until(3, kills=kills)
+        await me.up_until(4, kills=kills)
         await trio.sleep(110)
         assert me.problems() == [f"release {number} of {APP} was interrupted, so its services may be stopped or mixed"]
         assert me.versions() == [str(number), str(number - 2)]
@@ -155,7 +155,7 @@ async def test_a_node_reverts_a_release_whose_files_have_not_arrived_and_finishe
     me.services["db"]["volumes"].append("./site:/site")
     await me.up()
     running, seen = "0", set()
-    for step_count in (2, 4, 5):
+    for step_count in (2, 3, 5, 6):
         (me.directory / "site/index.html").write_text("x" * step_count)
         me.edit(VERSION=str(step_count))
         await me.up_until(step_count)
@@ -172,7 +172,7 @@ async def test_a_later_turn_neither_recreates_twice_nor_forgets_a_restart(me):
     me.services["web"]["depends_on"] = {"db": {"condition": "service_started", "restart": True}}
     await me.up()
     web = me.world.processes("web")
-    await me.up_until(3, force_recreate=["db"])
+    await me.up_until(4, force_recreate=["db"])
     await trio.sleep(1)
     revision = me.world.vms_of("db")[0].spec.root_revision
     assert me.world.processes("web") == web
@@ -261,7 +261,7 @@ async def test_commands_that_make_no_release_stop_no_other_command(me):
         remove_services(session, narrowed(prepare_removal(session, volumes=False), ["extra"]), Reporter(None))
 
     me.edit("db", "web", VERSION="1")
-    await me.up_until(3)
+    await me.up_until(4)
     await me.terminal.run(remove_extra, 0)
     assert (await me.outcomes(), me.versions()) == (["applied"] * 2, ["1", "1"])
 

@@ -69,7 +69,7 @@ def test_the_clone_of_a_killed_command_expires():
         for module in (trial, rehearsal):
             scene.patch.setattr(module, "LIFETIME_S", 60)
         directory = edit(scene, VERSION="2")
-        assert not await scene.user._run("up", lambda c: c.apps.up(directory, rehearse=True), intent_count_max=3, kills=True)
+        assert not await scene.user._run("up", lambda c: c.apps.up(directory, rehearse=True), intent_count_max=4, kills=True)
         await scene.until(lambda: scene.world.processes(f"{APP}--rehearsal/db"))
         await trio.sleep(90)
         await scene.check_no_clone()

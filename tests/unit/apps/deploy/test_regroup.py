@@ -53,7 +53,7 @@ async def test_a_regrouping_that_is_killed_again_and_again_still_gets_there(user
         for separate in (False, True):
             for attempt in range(40):
                 with suppress(Interrupted):
-                    await me.call(me.apps.regroup, "shop", separate=separate, interrupted_after=2 + attempt // 2)
+                    await me.call(me.apps.regroup, "shop", separate=separate, interrupted_after=3 + attempt // 2)
                     break
             assert (len(containers(me)), await has_changes(me)) == (0 if separate else 3, False)
         assert me.boots.count("shop-migrate") == 1

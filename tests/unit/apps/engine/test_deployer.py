@@ -217,7 +217,7 @@ async def test_an_up_that_is_interrupted_after_every_step_still_gets_there(user,
         for services in (shop(), changed, shop(web={"image": "web:2", "deploy": {"replicas": 2}})):
             for attempt in range(40):
                 with suppress(Interrupted):
-                    await me.up(services, interrupted_after=2 + attempt // 4)
+                    await me.up(services, interrupted_after=3 + attempt // 4)
                     break
             assert not (await me.call(me.apps.plan, me.directory)).has_changes
             assert (await me.outcomes())[-1] == "applied"
@@ -356,7 +356,7 @@ async def test_a_revert_does_not_delete_a_snapshot_that_was_added_by_hand(user, 
         larger = shop() | {"cache": {"image": "web:1"}}
         while "shop-cache" not in me.vms:
             with suppress(Interrupted):
-                await me.up(larger, interrupted_after=2)
+                await me.up(larger, interrupted_after=3)
         await me.nodes.submit(SnapshotWished(name="mine"), me.vms["shop-cache"].vm_id)
 
         with pytest.raises(FormationError) as failure:
@@ -373,7 +373,7 @@ async def test_a_left_over_stand_in_is_not_deleted_with_a_snapshot_that_was_adde
         await me.up({"web": {"image": "web:1"}})
         while "shop-web-next" not in me.vms:
             with suppress(Interrupted):
-                await me.up({"web": {"image": "web:2"}}, interrupted_after=2)
+                await me.up({"web": {"image": "web:2"}}, interrupted_after=3)
         await me.nodes.submit(SnapshotWished(name="mine"), me.vms["shop-web-next"].vm_id)
 
         with pytest.raises(UsageError, match="would delete snapshot mine of shop-web-next"):
