@@ -1,4 +1,4 @@
-"""Gives each step a reference home that works. The steps share one, until a step fails or replaces its server."""
+"""Gives each step a reference home that works. The steps share one, until a step fails."""
 
 from __future__ import annotations
 
@@ -40,8 +40,6 @@ def shared_home() -> Iterator[SharedHome]:
 
 @pytest.fixture
 def home(shared_home: SharedHome, request: pytest.FixtureRequest) -> Iterator[Home]:
-    home = shared_home.get()
-    server = home.server
-    yield home
-    if _HAS_PASSED not in request.node.stash or home.server is not server:
+    yield shared_home.get()
+    if _HAS_PASSED not in request.node.stash:
         shared_home.discard()

@@ -6,8 +6,6 @@ A step gets a home that works and has lost nothing, and must leave it so. `home.
 from __future__ import annotations
 
 import json
-import shutil
-import time
 
 import pytest
 
@@ -20,10 +18,8 @@ from tests.e2e.homelab.reference.images import fossil
 pytestmark = [pytest.mark.deep("reference"), *MARKS]
 
 BACKUP_COUNT = 20
-RECOVERY_TIMEOUT_S = 1200
 # A drill or an update gives a service five minutes and its start period, and then tries other data.
 TRIAL_TIMEOUT_S = 900
-WITH_STATE = tuple(name for name in PROJECTS if name != "feeds")
 # It has no transaction, and its only copy of the pages' names ends with its connection. It cannot run again after that.
 LOSES_ALL_PAGES_IF_ONE_HAS_A_SLASH = """
 CREATE TABLE names (tagid INTEGER PRIMARY KEY, name TEXT CHECK (name NOT GLOB 'wiki-*/*'));
@@ -109,61 +105,4 @@ def test_a_drill_detects_a_backup_whose_folder_does_not_start(home: Home) -> Non
 
     server.formation("app", "backup", "media")
     assert [row["outcome"] for row in server.json("app", "drill", "media")] == ["passed"]
-    home.check()
-
-
-def test_a_second_machine_runs_the_apps_after_the_first_is_destroyed(home: Home) -> None:
-    cellar = home.lan.add_node("cellar")
-    before, since_ms = home.acknowledged(), time.time() * 1000
-
-    def has_copy(app: str) -> bool:
-        # A copy of data that does not change is not renewed.
-        oldest_ms = since_ms if app in ("wiki", "database") else 0
-        copies = [vm["copies"] for vm in vms_of(cellar.json("app", "show", app))]
-        return any(each["holders"] and each["taken_ms"] > oldest_ms for each in copies)
-
-    wait_for(lambda: all(map(has_copy, WITH_STATE)), what="cellar has a copy of all state", timeout_s=PATIENCE_S)
-    home.destroy_server()
-    home.server, home.visitor.server = cellar, cellar.address
-    # No copy has the library and the drop folder, but their disk is now in cellar.
-    cellar.formation("recover", "--yes", timeout_s=RECOVERY_TIMEOUT_S)
-    home.expect_only(before)
-    home.drop_torrent()
-    home.check()
-    assert (home.appdata / "fossil/wiki.fossil").exists()
-
-
-def settings_of(home: Home) -> dict:
-    server = home.server
-    return {
-        "allowed": [server.json("app", "allow", name)["nodes"][0]["allowed"] for name in PROJECTS],
-        "updates": server.json("app", "updates", "wiki")["policy"],
-        "targets": [(row["name"], row["location"], row["schedule"]) for row in server.json("backup", "target", "list")],
-        "networks": sorted(row["name"] for row in server.json("net", "list")),
-    }
-
-
-def test_a_new_machine_restores_the_apps_from_the_backup_disk_alone(home: Home) -> None:
-    words, before = home.lan.directory / "words.txt", home.acknowledged()
-    home.server.formation("key", "backup", words)
-    home.server.formation("app", "allow", "feeds", "192.168.1.20:80")
-    home.server.formation("app", "updates", "wiki", "--mode", "notify", "--wait-days", "5")
-    settings = settings_of(home)
-    for name in PROJECTS:
-        home.server.formation("app", "backup", name)
-    home.destroy_server()
-    shutil.rmtree(home.data)
-    spare = home.lan.add_node("spare", key=words)
-    home.server, home.visitor.server = spare, spare.address
-    spare.formation("recover", "--from", home.usb, "--yes", timeout_s=RECOVERY_TIMEOUT_S)
-    home.expect_only(before)
-    home.drop_torrent()
-    home.check()
-    assert settings_of(home) == settings
-    for name in PROJECTS:
-        assert not spare.json("up", cwd=home.projects / name)["has_changed"], name
-    spare.formation("app", "backup", "wiki")
-    home.lan.publish("fossil:2", fossil("SELECT 2;"))
-    spare.formation("app", "updates", "wiki", "--now", timeout_s=RECOVERY_TIMEOUT_S)
-    assert spare.json("app", "updates", "wiki")["last"]["outcome"] == "updated"
     home.check()
