@@ -26,6 +26,7 @@ class Inbox:
         self._reporters = {}
         """By machine that the owner believes lost, the nodes that said so, each with what it called unavailable."""
         self._rejects_next = False
+        self.has_lost_machine = False
 
     async def subscribe(self):
         if self._is_subscribed:
@@ -55,6 +56,7 @@ class Inbox:
             return
         lost, self._rejects_next = self._rng.choice(sorted(world.running)), self._rng.random() < 0.5
         world.trace(f"n{lost} loses power for good")
+        self.has_lost_machine = True
         await world.cut_power(lost)
         await trio.sleep(REPORT_S_MAX)
         if lost not in self._reporters:

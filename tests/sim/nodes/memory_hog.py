@@ -6,13 +6,14 @@ import trio
 
 from formation.core.model.workload.reasons import reports_kill_for_memory
 from formation.vmm.host.memory import HostMemory
+from tests.unit.node.nodes import eventually
 
 KINDS = ("process", "tmpfs")
 """Where the memory is. Killing a process does not free a tmpfs."""
 CHANCE = 0.15
 HOST_MIB, OTHER_PROGRAMS_MIB, IDLE_MIB = 4096, 700, 200
 MIB_PER_TICK, TICK_S, LENGTH_S = 4, 0.25, 60
-START_MIB = 2900
+START_MIB, RETURN_S = 2900, 120
 
 
 def host_memory(host):
@@ -56,4 +57,8 @@ async def maybe_hog_memory(world):
     for vm in (hog, *others):
         vm.memory_bytes = 0
     checks.fault_count -= 1
-    await checks.check_return()
+    if world.inbox.has_lost_machine:
+        # What ran there stays down, and no job runs without a quorum.
+        await eventually(lambda: any(vm.vm_id == hog.vm_id and vm.model.is_healthy for vm in world.processes("web")), RETURN_S)
+    else:
+        await checks.check_return()
