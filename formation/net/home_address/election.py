@@ -128,9 +128,15 @@ class Election:
         self._held_count = 0
         self._outranked_count = 0
         self._has_defended = False
+        self._was_holding = False
 
     def step(self, seen: Round) -> Action:
         """Take in a round, and return the next action."""
+        action = self._decide(seen)
+        self._was_holding = action in (Action.ANNOUNCE, Action.HOLD)
+        return action
+
+    def _decide(self, seen: Round) -> Action:
         self._routerless_count = 0 if seen.heard.has_router else self._routerless_count + 1
         self.is_cut_off = self._routerless_count >= CUT_OFF_COUNT and not seen.hears_all_nodes
         if seen.has_address:
@@ -161,7 +167,8 @@ class Election:
             return Action.WATCH
         self._silent_count += 1
         better_count = sum(each > seen.rank for each in successors(seen.rank, reports))
-        is_next = bool(heard.leaver) and not better_count
+        # NetworkManager and systemd-networkd remove the addresses of other programs whenever they configure an interface.
+        is_next = self._was_holding or (bool(heard.leaver) and not better_count)
         # Wi-Fi loses many broadcasts, but a holder's reports still arrive.
         is_held = bool(successors(seen.rank, [each for each in reports if each.is_holding]))
         if is_held or not (is_next or self._silent_count >= SILENT_COUNT + SKEW_COUNT * better_count):

@@ -6,10 +6,11 @@ import pytest
 
 from formation.core.errors import HostError
 from formation.net.home_address.choice import attachment_for, attachments, suggestions
-from formation.net.home_address.election import SILENT_COUNT, Action, Election, Heard, Rank, Report, Round
+from formation.net.home_address.election import PROBE_COUNT, SILENT_COUNT, Action, Election, Heard, Rank, Report, Round
 from formation.net.lan.choice import Uplink
 
 QUIET = Heard(has_router=True)
+CONFLICT = Heard(has_router=True, user="02:99")
 AWAY = Rank(is_at_home=False, local_port_count=9)
 
 
@@ -28,8 +29,8 @@ def uplink(name, address, **fields):
 
 
 def test_a_holder_defends_once_and_then_yields():
-    election, conflict = Election(), Heard(has_router=True, user="02:99")
-    heard = (conflict, QUIET, conflict, conflict)
+    election = Election()
+    heard = (CONFLICT, QUIET, CONFLICT, CONFLICT)
     assert [step(election, has_address=True, heard=each) for each in heard] == [*[Action.ANNOUNCE] * 3, Action.DROP]
 
 
@@ -63,3 +64,17 @@ def test_a_suggestion_is_neither_the_machine_nor_its_router():
     assert list(suggestions(lan)) == []
     (lan,) = attachments([uplink("eth0", "10.0.0.250/24", gateway=IPv4Address("10.0.0.249"))])
     assert next(suggestions(lan)) == IPv4Address("10.0.0.248")
+
+
+def test_an_address_that_a_network_manager_has_removed_returns_after_the_probes():
+    election = Election()
+    step(election, has_address=True)
+    assert [step(election) for _ in range(PROBE_COUNT + 1)] == [*[Action.PROBE] * PROBE_COUNT, Action.ANNOUNCE]
+
+
+@pytest.mark.parametrize("fields", [{"rank": Rank(is_staying=False), "reports": [Report(rank=Rank())]}, {"heard": CONFLICT}])
+def test_a_node_that_has_given_the_address_up_waits_like_any_other(fields):
+    election = Election()
+    assert step(election, has_address=True, **fields) is not Action.HOLD
+    assert step(election, has_address=True, **fields) in (Action.DROP, Action.HAND_OVER)
+    assert step(election) is Action.WATCH
