@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import socket
-import struct
 from collections.abc import Callable
 from functools import partial
 from ipaddress import IPv4Network, IPv6Network
@@ -29,7 +28,7 @@ from formation.net.config.firewall import DIVERTED_MARK, HELD_MARK, RELAYED_MARK
 from formation.net.host.fabric import LOOPBACK_INDEX
 from formation.net.host.nftables import run_commands
 from formation.net.ingress.balancer import HOLD_S, Balancer, raise_file_limit
-from formation.net.ingress.tunnel import join
+from formation.net.ingress.tunnel import join, reset_at_close
 from formation.net.linux.namespace import open_socket, serve_in
 from formation.net.linux.netlink import Netlink
 from formation.supervision import TaskStatus
@@ -42,8 +41,6 @@ BACKLOG = 4096
 _TABLE = "formation_held"
 _ROUTE_TABLE = 201
 _IPV6_TRANSPARENT = 75
-# struct linger: closing sends a reset.
-_RESET = struct.pack("ii", 1, 0)
 
 
 class HeldConnections:
@@ -98,7 +95,7 @@ class HeldConnections:
                 await join(client, trio.SocketStream(guest))
         except (FormationError, OSError, trio.TooSlowError) as exc:
             log.debug("mesh.held_connection_lost", error=str(exc))
-            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+            reset_at_close(client)
 
 
 def _open_transparent(namespace: Path, family: int) -> trio.socket.SocketType:

@@ -13,6 +13,8 @@ the guest's node does not answer, the guest is tried over the mesh, because it o
 
 from __future__ import annotations
 
+import socket
+import struct
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass
@@ -56,6 +58,8 @@ ANSWER_TIMEOUT_S = 4.0
 OPENED_PER_PEER_MAX = STREAM_PER_PEER_MAX - 8
 # How long a connection waits for one of those streams.
 QUEUE_TIMEOUT_S = 30.0
+# struct linger, switched on with no time.
+_NO_LINGER = struct.pack("ii", 1, 0)
 
 
 class GuestPort(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -194,19 +198,33 @@ async def _serve_datagrams(stream: ByteStream, target: GuestAddress) -> None:
 
 
 async def join(connection: trio.SocketStream, stream: ByteStream | trio.SocketStream) -> None:
-    """Copy bytes in both directions until both have ended or one breaks, without raising connection errors."""
+    """Copy bytes in both directions until both have ended or one breaks, without raising connection errors.
+
+    After a break, closing resets a socket that has not got all its data, so that its peer does not take a part for the whole.
+    """
+    unfinished = [connection, stream]
 
     async def copy(source: ByteStream | trio.SocketStream, target: ByteStream | trio.SocketStream) -> None:
         try:
             while data := await source.receive_some(READ_SIZE_MAX_BYTES):
                 await target.send_all(data)
             await target.send_eof()
+            unfinished.remove(target)
         except (UnavailableError, trio.BrokenResourceError):
             nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(copy, stream, connection)
         nursery.start_soon(copy, connection, stream)
+    for each in unfinished:
+        if isinstance(each, trio.SocketStream):
+            reset_at_close(each)
+
+
+def reset_at_close(connection: trio.SocketStream) -> None:
+    """Make closing send a reset, and not the end of the data."""
+    with suppress(OSError):
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
 
 
 async def _refuse(stream: ByteStream, error: FormationError) -> None:

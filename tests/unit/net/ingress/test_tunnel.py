@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import random
+import socket
+import struct
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 import pytest
 import trio
 from msgspec.structs import replace
+from trio.testing import open_stream_to_socket_listener
 
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError
@@ -121,3 +124,24 @@ async def test_connections_beyond_the_stream_limit_wait_for_their_turn(monkeypat
                 visitors.start_soon(visit)
         guests.cancel_scope.cancel()
     assert answers == [b"A"] * 2 * tunnel.STREAM_PER_PEER_MAX
+
+
+@pytest.mark.parametrize("broken", [0, 1])
+async def test_a_reset_does_not_pass_for_the_end_of_the_data(broken: int) -> None:
+    """Otherwise an upload or a response that was cut short looks complete."""
+
+    async def relay() -> None:
+        async with inner[0], inner[1]:
+            await tunnel.join(*inner)
+
+    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    async with listener, AsyncExitStack() as stack, trio.open_nursery() as nursery:
+        outer = [await stack.enter_async_context(await open_stream_to_socket_listener(listener)) for _ in range(2)]
+        inner = [await listener.accept() for _ in outer]
+        nursery.start_soon(relay)
+        await outer[broken].send_all(b"half")
+        assert await outer[1 - broken].receive_some() == b"half"
+        outer[broken].setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        await outer[broken].aclose()
+        with pytest.raises(trio.BrokenResourceError):
+            await outer[1 - broken].receive_some()
