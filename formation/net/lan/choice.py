@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,8 +15,8 @@ from formation.core.model.workload.host.lan import LanLink
 from formation.core.spec import VmPhase, VmRecord
 from formation.core.spec.lan import is_on_host_network, lan_options
 
-# These lead to the host's own containers and VMs.
-_INTERNAL_PREFIXES = ("docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr", "incusbr", "veth", "fp")
+# These lead to the host's own containers and VMs. Docker names a bridge by its network's id, whereas `br-lan` is the owner's.
+_INTERNAL_NAME = re.compile(r"docker|br-[0-9a-f]{12}|podman|cni|virbr|lxcbr|lxdbr|incusbr|veth|fp")
 # A longer prefix has no room beside the host and its router.
 _PREFIX_LENGTH_MAX = 29
 _MOVE_HINT = "run the app on a machine with a cable to your LAN"
@@ -65,7 +66,7 @@ def link_mac(record: VmRecord, position: int) -> str:
 
 def outward_uplinks(uplinks: Sequence[Uplink]) -> list[Uplink]:
     """Return the interfaces that may lead to other machines."""
-    return [each for each in uplinks if each.gateway or not each.name.startswith(_INTERNAL_PREFIXES)]
+    return [each for each in uplinks if each.gateway or not _INTERNAL_NAME.match(each.name)]
 
 
 def choose_uplink(link: LanLink, uplinks: Sequence[Uplink]) -> Uplink:

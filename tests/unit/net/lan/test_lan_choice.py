@@ -37,6 +37,7 @@ WIFI = uplink("wlan0", "192.168.1.3/24", gateway=ROUTER, is_wireless=True)
         (LanLink(parent="enp3s0", subnet="192.168.1.0/24"), [CABLE], "eth0"),
         (LanLink(parent="eth0.20", subnet="10.20.0.0/24"), [CABLE, uplink("eth0.20")], "eth0.20"),
         (LanLink(parent="eth1", subnet="192.168.1.0/24"), [CABLE, uplink("eth1", has_carrier=False)], "eth0"),
+        (LanLink(address="10.20.0.5"), [CABLE, uplink("br-iot", "10.20.0.2/24")], "br-iot"),
     ],
 )
 def test_the_interface_is_chosen_by_subnet_and_by_name(link: LanLink, uplinks: list[Uplink], name: str) -> None:
@@ -52,6 +53,7 @@ def test_the_interface_is_chosen_by_subnet_and_by_name(link: LanLink, uplinks: l
         (LanLink(), [uplink("eth0", "203.0.113.5/24")], "provider"),
         (LanLink(), [uplink("ens4", "10.128.0.2/32")], "provider"),
         (LanLink(parent="docker0"), [CABLE, DOCKER], "no LAN interface docker0"),
+        (LanLink(address="172.18.0.5"), [CABLE, uplink("br-3f2a9c0d17be", "172.18.0.1/16")], "not on the network"),
         (LanLink(parent="eth0", address="192.168.7.5"), [CABLE], "not on the network of 192.168.7.5"),
         (LanLink(address="192.168.1.2"), [CABLE], "own address"),
     ],
