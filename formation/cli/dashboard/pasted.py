@@ -172,20 +172,32 @@ def _write_all(texts: Texts) -> None:
 
 
 def _write(path: Path, text: str | None) -> None:
-    """Replace or remove a file. It keeps its mode and its owner, and a link to it stays a link."""
+    """Replace or remove a file. It keeps its permissions and symbolic links, and a new one belongs to its directory's owner."""
     with host_errors(f"cannot write in {path.parent}", hint="check the directory's owner, and the free space"):
         if text is None:
             path.unlink(missing_ok=True)
             return
         path = path.resolve()
-        before = path.stat() if path.exists() else None
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        exists = path.exists()
+        before, attributes = (path if exists else path.parent).stat(), _attributes(path)
         replace_durably(path, _encoded(text), mode=0o600)
-        if before is not None:
-            path.chmod(stat.S_IMODE(before.st_mode))
-            # Only root can give a file away.
+        # Only root can give a file away, but any member of a group can give it that.
+        for owner in ((-1, before.st_gid), (before.st_uid, -1)):
             with suppress(PermissionError):
-                os.chown(path, before.st_uid, before.st_gid)
+                os.chown(path, *owner)
+        for name, value in attributes.items():
+            with suppress(PermissionError):
+                os.setxattr(path, name, value)
+        if exists:
+            path.chmod(stat.S_IMODE(before.st_mode))
+
+
+def _attributes(path: Path) -> dict[str, bytes]:
+    """Return a file's extended attributes, which include its ACL."""
+    with suppress(OSError):
+        return {name: os.getxattr(path, name) for name in os.listxattr(path)}
+    return {}
 
 
 def _encoded(text: str) -> bytes:

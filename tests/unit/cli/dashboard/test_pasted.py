@@ -1,6 +1,7 @@
 """The files of an app that is deployed from the dashboard's form."""
 
 import os
+import struct
 from itertools import count
 from types import SimpleNamespace
 
@@ -134,3 +135,16 @@ def test_a_leftover_directory_gives_no_right_to_replace_an_app(directory, tmp_pa
         return SimpleNamespace(name="shop", releases=[SimpleNamespace(origin=origin_of(source))])
 
     assert [bool(find_place(deployed_from(each), None)) for each in (directory, None, tmp_path / "shop")] == [True, True, False]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
+def test_the_same_users_can_read_the_files_after_an_edit(directory):
+    # The owner may write and user 1234 may read. The mode shows the mask as the group's permission.
+    entries = ((1, 6, -1), (2, 4, 1234), (4, 0, -1), (16, 4, -1), (32, 0, -1))
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *each) for each in entries)
+    os.setxattr(directory / "compose.yaml", "system.posix_acl_access", acl)
+    os.chown(directory, 1000, 1000)
+    (directory / ".env").unlink()
+    PastedProject(pasted_place("shop"), WEB.replace("web", "site"), "TAG=2").save()
+    assert os.getxattr(directory / "compose.yaml", "system.posix_acl_access") == acl
+    assert (directory / ".env").stat().st_uid == 1000
