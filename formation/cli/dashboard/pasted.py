@@ -17,6 +17,7 @@ from pathlib import Path
 
 from formation.cli.dashboard.project_place import FAILED_SUFFIX, PREVIOUS_SUFFIX, ProjectPlace, own_directory
 from formation.compose.definition import AppDefinition, Confinement, Finding
+from formation.compose.load.env_file import dependent_lines
 from formation.compose.load.model import SHOWN_ERROR_COUNT_MAX, ComposeError
 from formation.compose.names import app_label
 from formation.core.errors import FormationError, UsageError
@@ -60,7 +61,7 @@ class PastedProject:
         stored = _confirmed_texts(place)[place.variables_file]
         lines = _with_newline(_readable(_encoded(stored or "")))
         self._stored_line_count = lines.count("\n")
-        joined = lines + _with_newline(variables) if variables else stored
+        joined = lines + _with_newline(variables) + dependent_lines(lines, variables) if variables else stored
         self._texts = {place.compose_file: compose, place.variables_file: joined}
 
     @contextmanager

@@ -11,6 +11,9 @@ from formation.apps.deploy.data.renaming import origin_of
 from formation.cli.dashboard import pasted
 from formation.cli.dashboard.pasted import PastedProject, stored_compose
 from formation.cli.dashboard.project_place import find_place, pasted_place
+from formation.compose.definition import Location
+from formation.compose.load.env_file import read_env_file
+from formation.compose.load.model import Report
 from formation.core.errors import FormationError, UsageError
 
 WEB = "services:\n  web:\n    image: nginx:${TAG}\n    environment: {PASSWORD: '${PASSWORD:?}'}\n"
@@ -148,3 +151,12 @@ def test_the_same_users_can_read_the_files_after_an_edit(directory):
     PastedProject(pasted_place("shop"), WEB.replace("web", "site"), "TAG=2").save()
     assert os.getxattr(directory / "compose.yaml", "system.posix_acl_access") == acl
     assert (directory / ".env").stat().st_uid == 1000
+
+
+def test_a_new_value_reaches_the_stored_variables_that_are_built_from_it(directory):
+    stored = """HOST=old\nURL="http://${HOST}" # of $HOST\nTAG=1\nexport PASSWORD=${URL}/$TAG\nKEPT='$HOST'\n"""
+    (directory / ".env").write_text(stored)
+    project = PastedProject(pasted_place("shop"), WEB, "HOST=new")
+    project.save()
+    variables = read_env_file(directory / ".env", {}, Report(), named_at=Location(directory, 0), earlier={})
+    assert [variables[name].value for name in ("PASSWORD", "KEPT")] == ["http://new/1", "$HOST"]
