@@ -20,7 +20,7 @@ from formation.compose.definition import AppDefinition, Confinement, Finding
 from formation.compose.load.env_file import dependent_lines
 from formation.compose.load.model import SHOWN_ERROR_COUNT_MAX, ComposeError
 from formation.compose.names import app_label
-from formation.core.errors import FormationError, UsageError
+from formation.core.errors import ConflictError, FormationError, UsageError
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.os_errors import host_errors
 from formation.core.files.text_file import decode_text
@@ -58,7 +58,8 @@ class PastedProject:
         self._place = place
         self._end_trial()
         place.write_kept_files()
-        stored = _confirmed_texts(place)[place.variables_file]
+        self._earlier = _confirmed_texts(place)
+        stored = self._earlier[place.variables_file]
         lines = _with_newline(_readable(_encoded(stored or "")))
         self._stored_line_count = lines.count("\n")
         joined = lines + _with_newline(variables) + dependent_lines(lines, variables) if variables else stored
@@ -87,6 +88,9 @@ class PastedProject:
         """Save the files. If their release fails, the earlier ones return, and these are kept beside them."""
         place = self._place
         earlier = _confirmed_texts(place)
+        if changed := [path for path, text in earlier.items() if text != self._earlier[path]]:
+            hint = f"copy your text, and press Edit on the page of {place.app} again"
+            raise ConflictError(f"{changed[0]} has changed since the plan was made; nothing was deployed", hint=hint)
         self.save()
         try:
             yield

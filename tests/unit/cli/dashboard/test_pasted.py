@@ -14,7 +14,7 @@ from formation.cli.dashboard.project_place import find_place, pasted_place
 from formation.compose.definition import Location
 from formation.compose.load.env_file import read_env_file
 from formation.compose.load.model import Report
-from formation.core.errors import FormationError, UsageError
+from formation.core.errors import ConflictError, FormationError, UsageError
 
 WEB = "services:\n  web:\n    image: nginx:${TAG}\n    environment: {PASSWORD: '${PASSWORD:?}'}\n"
 
@@ -160,3 +160,13 @@ def test_a_new_value_reaches_the_stored_variables_that_are_built_from_it(directo
     project.save()
     variables = read_env_file(directory / ".env", {}, Report(), named_at=Location(directory, 0), earlier={})
     assert [variables[name].value for name in ("PASSWORD", "KEPT")] == ["http://new/1", "$HOST"]
+
+
+@pytest.mark.parametrize("name", ["compose.yaml", ".env"])
+def test_a_deployment_is_refused_if_a_file_has_changed_during_its_question(directory, name):
+    project = PastedProject(pasted_place("shop"), WEB.replace("web", "site"), "")
+    (directory / name).write_text("# during the question")
+    before = files_in(directory)
+    with pytest.raises(ConflictError, match=f"{name} has changed"), project.deploying():
+        pass
+    assert files_in(directory) == before
