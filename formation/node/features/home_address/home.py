@@ -161,11 +161,15 @@ class OwnedHome:
         )
 
     def holder(self) -> str:
-        """Return the id of the node that holds the address, if any. The LAN also shows one whose process is restarting."""
-        if user := self.candidate.user:
-            others = self.other_nodes()
-            return next((each for each, (_, report) in self._received.items() if report.mac == user and each in others), "")
-        return next((node_id for node_id, report in self._all().items() if report.is_holding), "")
+        """Return the id of the node that holds the address, if any. The LAN also shows one whose process is restarting.
+
+        A report counts first, because a repeater, a bond or a second interface answers with another MAC address. If that is
+        really another device, the holder gives the address up.
+        """
+        user, others = self.candidate.user, self.other_nodes()
+        reporting = (node_id for node_id, report in self._all().items() if report.is_holding)
+        heard = (each for each, (_, report) in self._received.items() if user and report.mac == user and each in others)
+        return next(reporting, "") or next(heard, "")
 
     def _is_bound_elsewhere(self, port: AppPort) -> bool:
         is_other = port.owner == self.account and port.address not in ("", self.setting.address)
