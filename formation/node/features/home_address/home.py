@@ -26,6 +26,7 @@ from formation.node.queries.local import LocalNode
 # A takeover needs less than half of it.
 PROBLEM_DELAY_S = 20.0
 NAMED_COUNT_MAX = 4
+_NO_PART = Report(obstacle="its node may be older than 0.5.0")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,6 +66,11 @@ class OwnedHome:
     def receive(self, node_id: str, report: Report) -> None:
         """Note the report of one of `other_nodes`."""
         self._received[node_id] = (trio.current_time(), report)
+
+    def note_reachable(self, node_id: str) -> None:
+        """Note that one of `other_nodes` responds, although it accepts no reports. One of its own counts more."""
+        if self._recent().get(node_id, _NO_PART) is _NO_PART:
+            self.receive(node_id, _NO_PART)
 
     def check_able(self) -> None:
         """See `Home`."""

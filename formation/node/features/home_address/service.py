@@ -1,7 +1,8 @@
 """Runs a candidate for the home address of each of this node's owners.
 
 The address is one of the settings that an owner's nodes share, so it needs no quorum. Once per round, each node sends the
-others a `Message` in `/formation/home-address/1`, whose response is empty. A node of an earlier version takes no part.
+others a `Message` in `/formation/home-address/1`, whose response is empty. A node of an earlier version takes no part,
+but its response to a ping shows that this node is not cut off.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import trio
 
 from formation.api.home_address import ShownHomeAddress
 from formation.core.codec import decode, encode
-from formation.core.errors import FormationError
+from formation.core.errors import FormationError, UnavailableError
 from formation.core.ids import NodeId
 from formation.net.home_address.candidate import STARTING
 from formation.net.home_address.election import REPORT_AGE_S_MAX, ROUND_S, Report
@@ -106,9 +107,14 @@ class HomeAddresses:
         return found
 
     async def _send(self, home: OwnedHome, node_id: NodeId) -> None:
+        p2p = self._local.p2p
         message = Message(account=home.account, address=home.setting.address, report=home.candidate.report)
         with trio.move_on_after(REPORT_AGE_S_MAX), suppress(FormationError):
-            await self._local.p2p.request(node_id, PROTOCOL, encode(message), response_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
+            try:
+                await p2p.request(node_id, PROTOCOL, encode(message), response_size_max_bytes=MESSAGE_SIZE_MAX_BYTES)
+            except UnavailableError:
+                await p2p.ping(node_id)
+                home.note_reachable(node_id)
 
     async def _receive(self, caller: NodeId, payload: bytes) -> bytes:
         message = decode(payload, Message)

@@ -5,8 +5,9 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from formation.net.home_address.election import Rank, Report
+from formation.net.home_address.election import REPORT_AGE_S_MAX, Rank, Report
 from formation.node.features.home_address.home import Setting
+from formation.node.features.home_address.service import PROTOCOL
 from formation.node.owner.settings import POLL_S
 from tests.unit.node.features.vms.test_routed_ports import cluster, hosts  # noqa: F401 - a fixture
 from tests.unit.node.nodes import USER
@@ -33,3 +34,16 @@ async def test_a_holder_that_answers_with_another_mac_address_is_no_foreign_devi
         assert "another device (02:99)" in home.problem().text
         home.receive(nodes.keys[1].node_id, Report(mac="02:01", rank=Rank(), is_holding=True))
         assert (home.holder(), home.problem()) == (nodes.keys[1].node_id, None)
+
+
+async def test_a_node_of_an_earlier_version_counts_as_connected(tmp_path, hosts):  # noqa: F811
+    """Otherwise the holder takes each restart of the router for being cut off, and gives the address up."""
+    async with home_of_three(tmp_path, hosts) as (nodes, home):
+        nodes[2].home_addresses._homes.clear()
+        nodes[2].p2p._transport.unserve_stream(PROTOCOL)
+        await trio.sleep(2 * REPORT_AGE_S_MAX)
+        assert home.hears_all_nodes()
+        assert "n2: its node may be older than 0.5.0" in home.problem().text
+        await nodes.stop(2)
+        await trio.sleep(2 * REPORT_AGE_S_MAX)
+        assert not home.hears_all_nodes()
