@@ -19,6 +19,11 @@ LOGIN = ("ann", "sesame")
 FEEDS_TOKEN = "the-laptop"
 # A browser waits five minutes for a response.
 REQUEST_TIMEOUT_S = 120
+# Fossil rejects a save if another of its processes, such as its backoffice, begins to write between the save's first read and
+# its first write. That also happens on a plain host, where it is rare. An emulated guest makes it frequent.
+_FOSSIL_RACE = "database is locked: {INSERT INTO rcvfrom"
+SAVE_ATTEMPT_COUNT = 5
+_ANSWER_LENGTH_MAX = 2000
 WRITE_PAUSE_S = 0.3
 
 
@@ -43,7 +48,11 @@ class Visitor:
 
     def add_page(self, name: str) -> None:
         page = {"page": name, "content": f"Notes on {name}", "isnew": "true"}
-        assert self.request("POST", "wiki/wikiajax/save", data=page).raise_for_status().json()["name"] == name
+        for _ in range(SAVE_ATTEMPT_COUNT):
+            response = self.request("POST", "wiki/wikiajax/save", data=page)
+            if _FOSSIL_RACE not in response.text:
+                break
+        assert response.raise_for_status().json()["name"] == name
 
     def pages(self) -> set[str]:
         return set(self.request("GET", "wiki/wikiajax/list").raise_for_status().json())
@@ -95,6 +104,6 @@ class Writer:
             try:
                 self.write(name)
             except httpx.HTTPError as exc:
-                answer = exc.response.text if isinstance(exc, httpx.HTTPStatusError) else ""
+                answer = exc.response.text[:_ANSWER_LENGTH_MAX] if isinstance(exc, httpx.HTTPStatusError) else ""
                 self.failures.append(f"{time.strftime('%X')} after {time.monotonic() - started_s:.1f} s: {exc!r} {answer}")
             self.longest_s = max(self.longest_s, time.monotonic() - started_s)
