@@ -1,6 +1,7 @@
 """What `formation recover` does about a lost machine itself: its seat, its membership and its ingress role."""
 
 import json
+import shutil
 from dataclasses import replace
 from functools import partialmethod
 
@@ -86,6 +87,26 @@ def problems(world, index):
 
 def voters(world, index):
     return sorted(voter.name for voter in world[index].state.status().voters)
+
+
+@pytest.mark.parametrize("voter_count", [1, pytest.param(3, marks=deep)])
+def test_the_compose_files_of_a_lost_machine_come_back(voter_count, tmp_path):
+    async def story(world, command, do):
+        (file,) = world.folder.rglob("compose.yaml")
+        text, file = file.read_text(), tmp_path / "shop/compose.yaml"
+        file.parent.mkdir()
+        file.write_text(text)
+        await do(lambda cloud: cloud.apps.up(file.parent, environ={}, yes=True))
+        await trio.sleep(130)
+        shutil.rmtree(file.parent)
+        await lose(world, 0)
+        status, _, plan = await command("recover", at=1)
+        assert (status, f"its Compose files go to {file.parent}" in plan, file.exists()) == (2, True, False), plan
+        status, messages = await take_over(world, command, "recover --yes")
+        assert (status, file.exists() and file.read_text()) == (0, text), messages
+        assert not (await do(lambda cloud: cloud.apps.up(file.parent, environ={}, yes=True), 1)).has_changed
+
+    play(story, voter_count=voter_count, node_count=max(2, voter_count))
 
 
 def test_one_of_three_voters_leaves_no_problem_and_can_come_back_without_its_old_app():

@@ -24,9 +24,8 @@ from formation.apps.engine.progress import Reporter
 from formation.apps.engine.records import list_apps
 from formation.apps.engine.session import AppSession
 from formation.apps.engine.waiting import ServiceError
-from formation.apps.project.contents import KeptProject, path_of
+from formation.apps.project.contents import KeptProject
 from formation.apps.project.storage import saved_project
-from formation.apps.project.writing import Layout
 from formation.apps.recovery.account_settings import Setting, missing_settings
 from formation.apps.recovery.app_settings import (
     restore_names,
@@ -38,10 +37,11 @@ from formation.apps.recovery.app_settings import (
 from formation.apps.recovery.ingress_role import missing_role
 from formation.apps.recovery.order import Outline, attempt_each, in_working_order, outline_of
 from formation.apps.recovery.outcome import Shortfall
+from formation.apps.recovery.project_files import describe_places, write_files
 from formation.apps.recovery.saved_home import SavedHome
 from formation.client.intents import Account, now_ms
 from formation.core.app import Outcome
-from formation.core.errors import ConflictError, DeniedError, FormationError, HostError
+from formation.core.errors import ConflictError, DeniedError, FormationError
 from formation.core.model.recovery import Part, begun_key, part_of, pending_key
 from formation.core.model.workload.host.access import allow_command
 from formation.core.units import format_count, format_duration
@@ -70,9 +70,7 @@ class PlannedApp:
         if self.error is not None:
             yield f"not possible so far: {self.error.message}"
         if self.project is not None:
-            directory = path_of(self.project.directory)
-            outside = {str(each.path.parent) for each in self.project.files if not each.path.is_relative_to(directory)}
-            yield f"its Compose files go to {', '.join([str(directory), *sorted(outside)])}"
+            yield describe_places(self.project)
 
 
 def describe_setting(setting: Setting) -> str:
@@ -218,7 +216,7 @@ class HomeRecovery:
         backup = (self.apps[name].found if name in self.apps else found).backup
         session, report = self._session(name), self._report.about(name)
         if (project := saved_project(backup, [self._key, self._account.signer.key])) is not None:
-            _write_files(project, report)
+            write_files(project, report)
         if (saved := backup.settings) is None:
             return
         restore_names(session, backup, saved)
@@ -248,20 +246,6 @@ def restore_setting(account: Account, setting: Setting, report: Reporter) -> lis
     except FormationError as exc:
         return [Shortfall(f"cannot restore {setting.part} {setting.name}: {exc.message}", exc.hint)]
     return []
-
-
-def _write_files(project: KeptProject, report: Reporter) -> None:
-    """A file that is there already is the owner's, or another app's later version, and stays."""
-    layout, elsewhere = Layout(project, None), f"formation app files {project.name} DIRECTORY"
-    try:
-        written = layout.write_missing()
-    except HostError as exc:
-        raise HostError(exc.message, hint=f"write its files elsewhere: {elsewhere}; then formation recover --forget") from exc
-    for path in layout.conflicts():
-        report("warning", "", f"{path} differs from the version that it was deployed with; to get that: {elsewhere}")
-    report("note", "", f"its files are in {written.directory}; to change it, run there: {written.command}")
-    for path in (each for each in written.omitted if not each.exists()):
-        report("warning", "", f"up also reads {path}, which was too large to keep, or unreadable")
 
 
 def _questions_of(plan: RestorePlan) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ from formation.apps.recovery.home import HomeRecovery, describe_setting, pending
 from formation.apps.recovery.ingress_role import lost_role, missing_role
 from formation.apps.recovery.lost_machines import LostMachines
 from formation.apps.recovery.outcome import Outcome, Shortfall, examine_home
+from formation.apps.recovery.project_files import LostProjects
 from formation.apps.recovery.saved_home import SavedHome
 from formation.client.intents import Account
 from formation.core.errors import UsageError
@@ -34,7 +35,7 @@ class Recovery:
         Args:
           saved: the backups at a location, for what the cluster lacks.
           dismisses: whether the lost machines also leave a cluster that has kept its quorum.
-          may_grant_access: otherwise an app of a lost machine stays down if it needs new access to the host.
+          may_grant_access: otherwise no file is written, and an app that needs new access to the host stays down.
         """
         self._account, self._timeout_s = account, timeout_s
         self._lost = lost = LostMachines(account, saved.apps if saved else {}, may_grant_access=may_grant_access)
@@ -44,6 +45,8 @@ class Recovery:
         self._role = None if has_saved_role else missing_role(account, lost_role(account))
         moving = {item.id for item in lost.items if not item.problem or item.app in self._from_target}
         self._dismissals = plan_dismissals(account, moving) if dismisses and not self.restarts_node else []
+        has_loss = bool(self.restarts_node or lost.items or self._dismissals)
+        self._projects = LostProjects(account, skipped=self._from_target) if has_loss and may_grant_access else None
         if saved is None and not self.has_steps and any(part_of(key) is not Part.URLS for key in pending_entries(account)):
             raise UsageError("an earlier recovery is unfinished", hint="give its backups with --from LOCATION, or add --forget")
 
@@ -69,11 +72,14 @@ class Recovery:
         """What its owner should know before the answer."""
         unreadable = self._home.unreadable.items() if self._home else ()
         notes = self._home.notes if self._home else ()
-        return [*self._lost.warnings, *notes, *(f"{name} cannot come back: {error.message}" for name, error in unreadable)]
+        failures = (f"{name} cannot come back: {error.message}" for name, error in unreadable)
+        return [*self._lost.warnings, *notes, *failures, *(self._projects.warnings if self._projects else ())]
 
     def describe(self) -> Iterator[str]:
         """Yield the lines of the plan."""
         yield from self._lost.describe(skipped=self._from_target)
+        if self._projects is not None:
+            yield from self._projects.describe()
         if self._home is not None:
             yield from self._home.describe()
         if self._role is not None:
@@ -88,6 +94,8 @@ class Recovery:
         account = Account(self._account.api, lambda: signer)
         if self._home is not None:
             shortfalls += self._home.apply(report)
+        if self._projects is not None:
+            shortfalls += self._projects.apply(report)
         if self._role is not None:
             shortfalls += restore_setting(account, self._role, report)
         for dismissal in self._dismissals:

@@ -4,6 +4,7 @@ import json
 import os
 import shlex
 import shutil
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -178,3 +179,11 @@ def test_a_large_directory_is_left_out_whole_and_data_is_not_read(tmp_path):
     files = [each.path.relative_to(tmp_path) for each in kept.files if each.content]
     assert files == [Path("app/Dockerfile"), Path("compose.yaml"), Path("conf/x")]
     assert list(map(path_of, kept.omitted)) == [tmp_path / "site"]
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="each file below /dev counts as a pipe, and gets another name")
+def test_a_project_in_shared_memory_keeps_the_name_of_its_file():
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        (file := Path(directory, "compose.yaml")).write_text(json.dumps({"services": {"web": WEB}}))
+        kept = collection.collect_project(load_app(directory=file.parent, name="shop", environ={}), ())
+    assert [each.path for each in kept.files] == [file]
