@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import stat
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -191,17 +192,19 @@ def _write(path: Path, text: str | None) -> None:
         for owner in ((-1, before.st_gid), (before.st_uid, -1)):
             with suppress(PermissionError):
                 os.chown(path, *owner)
-        for name, value in attributes.items():
-            with suppress(PermissionError):
-                os.setxattr(path, name, value)
+        if sys.platform == "linux":
+            for name, value in attributes.items():
+                with suppress(PermissionError):
+                    os.setxattr(path, name, value)
         if exists:
             path.chmod(stat.S_IMODE(before.st_mode))
 
 
 def _attributes(path: Path) -> dict[str, bytes]:
     """Return a file's extended attributes, which include its ACL."""
-    with suppress(OSError):
-        return {name: os.getxattr(path, name) for name in os.listxattr(path)}
+    if sys.platform == "linux":
+        with suppress(OSError):
+            return {name: os.getxattr(path, name) for name in os.listxattr(path)}
     return {}
 
 

@@ -176,6 +176,9 @@ def make_lab(end: End) -> Iterator[Lab]:
 async def lab(request: pytest.FixtureRequest) -> AsyncIterator[Lab]:
     end = End(member(1, port=free_port()), Networks(), vm_mbit=getattr(request, "param", 0))
     try:
+        # A new namespace inherits this from a host with wg-quick.
+        marks = (f"net.ipv4.conf.{scope}.src_valid_mark=1" for scope in ("all", "default"))
+        run(make_namespace(end.fabric.namespace.name), "sysctl", "-qw", *marks)
         await end.follow([end.who], [vm(letter, ANN, end.who.node_id) for letter in "ab"])
         with make_lab(end) as made:
             yield made
@@ -251,7 +254,6 @@ def connects(origin: Path, target: str, port: int, *, source: str = "", source_p
 @pytest.mark.parametrize("firewall", ["", FIREWALL], ids=["open", "firewalled"])
 async def test_guest_sees_its_clients_and_the_host_stays_as_it_was(lab: Lab, firewall: str) -> None:
     run(lab.host, "nft", firewall or "list ruleset")
-    run(lab.mesh, "sysctl", "-qw", "net.ipv4.conf.all.src_valid_mark=1")
     before = lab.host_configuration()
     assert lab.publish(EVERYWHERE) == ""
     during = lab.host_configuration()
