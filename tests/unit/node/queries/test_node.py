@@ -36,6 +36,7 @@ async def test_the_status_of_a_healthy_cluster_has_no_warnings(tmp_path: Path, a
             "vms",
             "sleeping_count",
             "drills",
+            "home_addresses",
             "sole_backups",
             "stranded_vms",
             "warnings",

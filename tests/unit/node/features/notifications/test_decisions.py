@@ -11,6 +11,7 @@ from formation.core.model.copies import CopyState
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.runs import JobRun, JobStatus, RunOutcome
 from formation.core.spec import Placement, VmPhase, VmRecord, VmSpec, VmStatus
+from formation.net.ingress.settings import IngressSettings
 from formation.node.features.ingress.feature import ingress_feature
 from formation.node.features.notifications.notices import Reporter, compose
 from formation.node.owner.entries import REMOVAL_COUNT_MAX, Entry, merged, values_of, written
@@ -90,8 +91,9 @@ def test_another_accounts_hostname_does_not_hide_the_expiry_of_a_shared_certific
     publishers = {"a.home.test": "friend", "b.home.test": second}
     certificate = SimpleNamespace(pem=make_pem("*.home.test"), hosts=tuple(publishers))
     ingress = SimpleNamespace(served_certificates=[certificate], publisher_of=publishers.get, problems=dict)
+    ingress.settings, owners = IngressSettings(), SimpleNamespace(accounts=list)
     local = SimpleNamespace(clock=SimpleNamespace(now_ns=lambda: 2**63))
-    (source,) = ingress_feature(local, ingress, SimpleNamespace(routes=tuple), None, None).problems
+    (source,) = ingress_feature(local, ingress, SimpleNamespace(routes=tuple), None, owners).problems
     assert [problem.account for problem in source()] == [account]
 
 
