@@ -106,5 +106,7 @@ def test_a_request_outlasts_a_slow_start(updated: Home) -> None:
     failure_count = len(updated.writers["wiki"].failures)
     publish_wiki(updated, start=f"#!/bin/sh\nsleep 31\n{SERVE} /config/wiki.fossil\n")
     assert (last := update(updated))["outcome"] == "updated", last
+    # The command returns before the held request does.
+    updated.check()
     assert updated.writers["wiki"].longest_s > 31
     assert updated.writers["wiki"].failures[failure_count:] == []
