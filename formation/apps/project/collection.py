@@ -24,6 +24,7 @@ OTHER_SIZE_MAX_BYTES = 512 * KIB
 OTHER_COUNT_MAX = 512
 SHELL_FILE_NAME = "formation-shell.env"
 _PRIVATE_MODE = stat.S_IFREG | 0o600
+_PIPE_DIRECTORIES = (Path("/dev"), Path("/dev/fd"))
 _SKIPPED_NAMES = (".git", ".hg")
 
 
@@ -63,7 +64,7 @@ def _places_of_read_files(inputs: ProjectInputs, directory: Path) -> dict[Path, 
     """Give each pipe a name in the project's directory."""
     places = {}
     for index, path in enumerate(inputs.read_files, start=1):
-        is_pipe = not path.is_absolute() or path.is_relative_to("/dev") or path.is_relative_to("/proc")
+        is_pipe = not path.is_absolute() or path.parent in _PIPE_DIRECTORIES or path.is_relative_to("/proc")
         suffix = "yaml" if path in inputs.yaml_files else "env"
         places[path] = directory / f"piped-{index}.{suffix}" if is_pipe else Path(os.path.normpath(path))
     return places

@@ -181,7 +181,6 @@ def test_a_large_directory_is_left_out_whole_and_data_is_not_read(tmp_path):
     assert list(map(path_of, kept.omitted)) == [tmp_path / "site"]
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="each file below /dev counts as a pipe, and gets another name")
 def test_a_project_in_shared_memory_keeps_the_name_of_its_file():
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
         (file := Path(directory, "compose.yaml")).write_text(json.dumps({"services": {"web": WEB}}))
