@@ -69,12 +69,12 @@ class CommandLine:
         patch.setattr(Keystore, "account_id", lambda _: self._key.account_id)
         patch.setattr(Keystore, "key", lambda _: self._key)
 
-    async def run(self, line, *, key=USER, at=0):
+    async def run(self, line, *, key=USER, at=0, **interruption):
         """Return a command's exit status, output and messages."""
         self._key = key
         out, err = (io.TextIOWrapper(io.BytesIO(), write_through=True) for _ in range(2))
         with redirect_stdout(out), redirect_stderr(err):
-            status = await self._terminal.run(lambda _: run_command_line(shlex.split(line)), at)
+            status = await self._terminal.run(lambda _: run_command_line(shlex.split(line)), at, **interruption)
         output, messages = out.buffer.getvalue().decode(), err.buffer.getvalue().decode()
         check_command(shlex.split(line), output, messages)
         return status, output, messages

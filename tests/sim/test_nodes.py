@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from tests.runner.tiers import sweep
+from tests.sim.nodes.first_machine import COMMAND
 from tests.sim.nodes.mutations import MUTATIONS
-from tests.sim.nodes.plan import FIRST_APP_VM_SEED, FIRST_EARLY_START_SEED, draw_plan
+from tests.sim.nodes.plan import FIRST_APP_VM_SEED, FIRST_EARLY_START_SEED, FIRST_RECOVERY_SEED, draw_plan
 from tests.sim.nodes.run import run
 
 pytestmark = pytest.mark.slow
@@ -66,6 +67,12 @@ def test_the_checks_hold_with_an_app_vm(offset):
 @pytest.mark.parametrize("offset", sweep(range(10), full=(2,)))
 def test_the_checks_hold_with_an_early_start(offset):
     check_seed(FIRST_EARLY_START_SEED + offset)
+
+
+@pytest.mark.parametrize("offset", sweep(range(30), full=(11,)))
+def test_the_checks_hold_with_a_recovery(offset):
+    result = check_seed(FIRST_RECOVERY_SEED + offset)
+    assert any(COMMAND in text for _, _, text in result.lines)
 
 
 @pytest.mark.parametrize("name", sweep(REGRESSIONS))

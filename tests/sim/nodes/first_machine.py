@@ -24,7 +24,7 @@ _PATH = "/v1/cluster/recover"
 
 async def maybe_lose_first(world, user):
     rng = random.Random(f"first machine {world.plan.seed}")
-    if world.plan.node_count == 2 and not world.destroyed and rng.random() < CHANCE:
+    if world.plan.node_count == 2 and not world.destroyed and (rng.random() < CHANCE or world.plan.ends_with_loss):
         await trio.sleep(rng.uniform(0, 10))
         was_whole = is_whole(world[0])
         await _destroy_first(world, noticed_s=rng.choice((0, 10, 40)), awaits_copies=True)

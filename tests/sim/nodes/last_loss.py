@@ -15,7 +15,9 @@ CHANCE = 0.6
 async def maybe_lose_one_of_many(world, user):
     plan, rng = world.plan, random.Random(f"last loss {world.plan.seed}")
     # With two architectures, the only other machine that could run a service may be the one without its copy.
-    if plan.node_count < 3 or plan.arm or len(world.running) < plan.node_count or rng.random() >= CHANCE:
+    if plan.node_count < 3 or plan.arm or len(world.running) < plan.node_count:
+        return
+    if rng.random() >= CHANCE and not plan.ends_with_loss:
         return
     holders = {world.holder(vm_id) for vm_id in world.records} - {None}
     expendable = [index for index in world.running if plan.voter_count >= 3 or index >= plan.voter_count]

@@ -18,6 +18,7 @@ LENGTHS_S = {1: 20, 8: 30, 35: 35, 70: 12, 180: 2, 330: 1}
 # Smaller seeds give each service its own VM, so that those of regressions and mutations keep their meaning.
 FIRST_APP_VM_SEED = 10_000_000
 FIRST_EARLY_START_SEED = 20_000_000
+FIRST_RECOVERY_SEED = 30_000_000
 RACE_COUNT = 5
 TASK_ERROR_COUNT = 12
 
@@ -63,6 +64,8 @@ class Plan:
     """The machines that offer arm64. Each architecture has two, so that the loss of one strands nothing."""
     has_ticking_clock: bool = False
     starts_early: bool = False
+    ends_with_loss: bool = False
+    """Whether `formation recover` is its only ending."""
     run_s_max: float = 4000
     """This is far longer than all faults, timeouts and checks of a drawn plan."""
 
@@ -92,10 +95,13 @@ def draw_plan(seed):
         episodes.insert(-1, _draw_task_errors(mode_rng, actions))
     if seed >= FIRST_APP_VM_SEED:
         _share_a_vm(random.Random(f"app vm {seed}"), services)
-    if starts_early := seed >= FIRST_EARLY_START_SEED:
+    if starts_early := FIRST_EARLY_START_SEED <= seed < FIRST_RECOVERY_SEED:
         episodes.insert(1, Episode(action="restore", service="db", faults=(), rest_s=mode_rng.choice((0, 5, 10))))
+    if ends_with_loss := seed >= FIRST_RECOVERY_SEED:
+        episodes = [_without_losses(each) for each in episodes[:2]]
     return Plan(
         starts_early=starts_early,
+        ends_with_loss=ends_with_loss,
         has_ticking_clock=seed % 4 == 2,
         seed=seed,
         node_count=node_count,
@@ -105,7 +111,7 @@ def draw_plan(seed):
         quiet=("web",) * (rng.random() < 0.4),
         episodes=tuple(episodes),
         liar=_draw_liar(random.Random(f"liar {seed}"), node_count),
-        arm=(2, 3) * (node_count == 4 and seed % 4 != 2),
+        arm=(2, 3) * (node_count == 4 and seed % 4 != 2 and not ends_with_loss),
         sync_slowdown=_weighted(rng, {1: 1, 5: 7}),
     )
 
@@ -123,6 +129,11 @@ def _share_a_vm(rng, services):
             service["x-formation"] = own | policies | {"vm": "shared"}
     if "sleep_after" in web and not has_own_vm:
         services["db"]["x-formation"]["sleep_after"] = web["sleep_after"]
+
+
+def _without_losses(episode):
+    faults = (replace(each, kind="cut_power") if each.kind == "destroy" else each for each in episode.faults)
+    return replace(episode, faults=tuple(faults))
 
 
 def _draw_starvation(rng):

@@ -5,10 +5,11 @@ import hashlib
 import math
 import sys
 import traceback
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import pytest
 import trio
 
 from formation import supervision
@@ -25,6 +26,7 @@ from tests.sim.nodes.kept_projects import hide_directory
 from tests.sim.nodes.last_loss import maybe_lose_one_of_many
 from tests.sim.nodes.lost_volumes import lose_volume
 from tests.sim.nodes.memory_hog import maybe_hog_memory
+from tests.sim.nodes.only_machine import OnlyMachine
 from tests.sim.nodes.pinned import maybe_cut_off_pinned
 from tests.sim.nodes.plan import Plan
 from tests.sim.nodes.runaway import maybe_run_away
@@ -78,9 +80,33 @@ def run(plan, mutation=None, *, play=None):
     gc.disable()
     try:
         with TemporaryDirectory(prefix="sim-", dir="/dev/shm") as directory, virtual_time(plan.seed):
+            if plan.ends_with_loss and plan.node_count == 1:
+                return _run_on_two_machines(plan, mutation, Path(directory), clock)
             return trio.run(_run, plan, mutation, Path(directory), play or _play, clock=clock)
     finally:
         gc.enable()
+
+
+def _run_on_two_machines(plan, mutation, directory, clock):
+    """The second one founds a new cluster, and shares only the backup disk with the first."""
+    machine = OnlyMachine()
+
+    async def play_first(world, user):
+        await _play_episodes(world, user, Faults(world))
+        await machine.back_up(world, user)
+        world.checks.ended.set()
+
+    async def both():
+        first = await _run(plan, mutation, directory, play_first)
+        if first.check:
+            return first
+        machine.destroy(directory)
+        with pytest.MonkeyPatch.context() as patch:
+            machine.use_new_key(patch)
+            second = await _run(plan, mutation, directory, machine.recover)
+        return replace(second, lines=first.lines + second.lines)
+
+    return trio.run(both, clock=clock)
 
 
 def play_story(story, *, node_count):
@@ -134,8 +160,7 @@ async def _run(plan, mutation, directory, play):
     return result
 
 
-async def _play(world, user):
-    faults = Faults(world)
+async def _play_episodes(world, user, faults):
     await world.found()
     await world.inbox.subscribe()
     for episode in world.plan.episodes:
@@ -157,6 +182,22 @@ async def _play(world, user):
     await world.checks.check_leaks()
     if any(fault.kind in ("starve", "fail_task") for episode in world.plan.episodes for fault in episode.faults):
         await world.checks.check_copying()
+
+
+async def _play(world, user):
+    faults = Faults(world)
+    await _play_episodes(world, user, faults)
+    if world.plan.ends_with_loss:
+        await (maybe_lose_first if world.plan.node_count == 2 else maybe_lose_one_of_many)(world, user)
+        world.checks.check_disks()
+        assert world.destroyed
+    else:
+        await _play_endings(world, user, faults)
+    world.trace("END")
+    world.checks.ended.set()
+
+
+async def _play_endings(world, user, faults):
     await maybe_cut_off_pinned(world, user)
     await maybe_run_away(world)
     await maybe_damage_store(world, user)
@@ -169,5 +210,3 @@ async def _play(world, user):
     await maybe_hog_memory(world)
     await maybe_recover_from_stale_state(world, user)
     await maybe_lose_one_of_many(world, user)
-    world.trace("END")
-    world.checks.ended.set()

@@ -88,6 +88,11 @@ class World(Cluster):
             await eventually(lambda: all(node.state.replica.state.features.recorded for node in self.running.values()))
             self._nursery.start_soon(advertise_old_version, self, *self.plan.liar)
 
+    def continue_rows_of(self, earlier):
+        """Know the volume of each row in an earlier world's backups, and give new rows other numbers."""
+        self.volume_of.update(earlier.volume_of)
+        self._numbers = earlier._numbers
+
     # --- node processes ---
 
     def make_hypervisor(self, index, clock):
