@@ -352,7 +352,10 @@ class Waiter:
             if is_restart_enough and vm.phase is not VmPhase.STOPPING:
                 break
             wait_s = start_limit_s + stop_timeout_s(vm.spec.process) if limit_s is None else limit_s
-            if vm.phase is VmPhase.UNKNOWN or time.monotonic() - started_s > wait_s:
+            if vm.phase is VmPhase.UNKNOWN:
+                text = f"{own_name(name)} is on an unreachable machine; if it still runs, it stops when that returns"
+                return self._report("warning", service_of(vm.spec), text)
+            if time.monotonic() - started_s > wait_s:
                 return self._report("warning", service_of(vm.spec), f"{own_name(name)} has not stopped yet: {_state_of(vm)}")
             yield f"{own_name(name)} to stop"
         return None

@@ -260,6 +260,4 @@ def _check_confirmed(plan: RestorePlan, confirmed: Collection[str]) -> None:
 
 
 def _outline(app: PlannedApp) -> Outline:
-    secrets = app.plan.secrets.values() if app.plan else ()
-    files = (each.content for each in app.project.files) if app.project else ()
-    return outline_of(app.found.backup.release.services, (*secrets, *files))
+    return outline_of(app.found.backup.release.services, app.plan.secrets.values() if app.plan else (), app.project)

@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from formation.apps.project.contents import KeptProject
 from formation.core.app import ServiceRelease, is_auxiliary
 from formation.core.errors import FormationError
 
@@ -28,8 +29,9 @@ class Outline:
     serves_dns: bool = False
 
 
-def outline_of(services: Sequence[ServiceRelease], texts: Iterable[bytes]) -> Outline:
-    """Describe an app, given its secrets and its files."""
+def outline_of(services: Sequence[ServiceRelease], secrets: Iterable[bytes], project: KeptProject | None) -> Outline:
+    """Describe an app."""
+    texts = [*secrets, *(each.content for each in (project.files if project else ()))]
     own = [each for each in services if not is_auxiliary(each.spec)]
     names = {each.name for each in own} | {route.key for each in own for route in each.routes if not route.key.isdigit()}
     for service in own:

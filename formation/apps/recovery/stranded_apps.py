@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 from formation.apps.backups.catalog import CLUSTER, Found, Source
@@ -17,8 +18,9 @@ from formation.apps.engine.arrival import DamagedDataError
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.session import AppSession
 from formation.apps.engine.waiting import ServiceError
+from formation.apps.project.storage import present_project
 from formation.apps.recovery.app_settings import restore_with_settings
-from formation.apps.recovery.order import attempt_each
+from formation.apps.recovery.order import Outline, attempt_each, in_working_order, outline_of
 from formation.apps.recovery.outcome import is_left_stopped
 from formation.client.keystore import Signer
 from formation.client.node import Client
@@ -97,8 +99,17 @@ class AppRecovery(StrandedRecovery):
         """Restore the planned apps, and return the errors of those that are not back."""
         # The plan may have waited for an answer, while its node has returned.
         lost = self._stranded()
-        apps = sorted({app_of(vm) for vm in self._vms() if vm["vm_id"] in lost} & self._plans.keys())
-        return attempt_each(apps, self._restore, may_need_others=lambda _, error: error.code == ServiceError.code)
+        apps = {app_of(vm) for vm in self._vms() if vm["vm_id"] in lost} & self._plans.keys()
+        ordered = in_working_order({app: self._outline(app) for app in apps})
+        return attempt_each(ordered, self._restore, may_need_others=lambda _, error: error.code == ServiceError.code)
+
+    def _outline(self, app: str) -> Outline:
+        plan, session, project = self._plans[app], self._session(app), None
+        # The recovery warns of files that cannot be read.
+        with suppress(FormationError):
+            recorded = session.observe().app
+            project = present_project(session, recorded) if recorded else None
+        return outline_of(plan.target.services, plan.secrets.values(), project)
 
     def _restore(self, app: str) -> None:
         """A target's backup is chosen if it is newer than the copy, but may be damaged."""
