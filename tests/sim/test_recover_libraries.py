@@ -1,5 +1,7 @@
 """`formation recover` for an app with host folders that no copy has."""
 
+import json
+from functools import partial
 from pathlib import PurePath
 
 import pytest
@@ -18,6 +20,7 @@ from tests.sim.backups.folder_owner import FolderOwner
 from tests.sim.backups.run import FIRST_FOLDER_SEED, play
 from tests.sim.command_line import CommandLine
 from tests.sim.nodes.plan import APP
+from tests.sim.test_app_backups import DB
 from tests.sim.test_recover_machines import Browser
 from tests.unit.node.nodes import eventually
 
@@ -153,5 +156,28 @@ def test_a_library_comes_from_a_target_while_the_volumes_come_from_the_newer_cop
         assert (status, f"{MEDIA} would come from the backup" in messages, len(world.processes("db"))) == (0, True, 1), messages
         assert real_path(world, 0, f"{MEDIA}/song").read_text() == "from the target"
         assert "continues from a copy" in messages
+
+    check(story)
+
+
+def test_an_app_with_host_folders_comes_back_after_the_one_that_it_names():
+    def deploy(cloud, directory, name, **environment):
+        service = DB | {"environment": DB["environment"] | {"SERVICE": name} | environment}
+        service |= {"volumes": [f"/srv/{name}:/config"], "x-formation": {"mounts": {"/config": "host"}}}
+        (directory / name).mkdir()
+        (directory / name / "compose.yaml").write_text(json.dumps({"services": {f"{name}-server": service}}))
+        cloud.apps.up(directory / name, yes=True, environ={})
+
+    async def story(owner):
+        await owner.set_up([])
+        for name, environment in {"blog": {"LOGIN": "http://users-server/"}, "users": {}}.items():
+            real_path(owner.world, 1, f"/srv/{name}").mkdir(parents=True)
+            command = partial(deploy, directory=owner.world.folder, name=name, **environment)
+            await owner.user._terminal.run(command, 1)
+        await trio.sleep(180)
+        await owner.destroy_machine()
+        owner.mount_disk(0)
+        status, _, messages = await owner.command("recover --yes")
+        assert (status, messages.index("users-server runs on") < messages.index("blog-server runs on")) == (0, True), messages
 
     check(story)
