@@ -82,7 +82,8 @@ class PastedProject:
     def save(self) -> None:
         """Store the files, and keep those that they replace."""
         replaced = {path: text for path, text in _confirmed_texts(self._place).items() if text not in (None, self._texts[path])}
-        _write_all({self._place.aside(path, PREVIOUS_SUFFIX): text for path, text in replaced.items()} | self._texts)
+        self._keep_aside(replaced, PREVIOUS_SUFFIX)
+        _write_all(self._texts)
 
     @contextmanager
     def deploying(self) -> Iterator[None]:
@@ -98,9 +99,13 @@ class PastedProject:
         except FormationError as exc:
             # After a retryable error the release goes on. Another edit may have come meanwhile.
             if not exc.retryable and earlier[place.compose_file] is not None and _confirmed_texts(place) == self._texts:
-                failed = {place.aside(path, FAILED_SUFFIX): text for path, text in self._texts.items() if text != earlier[path]}
-                _write_all(failed | earlier)
+                self._keep_aside({path: text for path, text in self._texts.items() if text != earlier[path]}, FAILED_SUFFIX)
+                _write_all(earlier)
             raise
+
+    def _keep_aside(self, texts: Texts, suffix: str) -> None:
+        for path, text in texts.items():
+            _write(self._place.make_room_aside(path, suffix), text)
 
     def describe(self, finding: Finding) -> str:
         """Word a warning or an error by the fields of the form."""

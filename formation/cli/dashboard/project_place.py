@@ -9,6 +9,7 @@ from __future__ import annotations
 import shlex
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import pairwise, takewhile
 from pathlib import Path
 
 from formation.apps.deploy.data.renaming import origin_of
@@ -25,6 +26,8 @@ from formation.core.files.atomic_write import disk_errors
 PROJECTS_NAME = "formation-apps"
 COMPOSE_NAME, VARIABLES_NAME = "compose.yaml", ".env"
 PREVIOUS_SUFFIX, FAILED_SUFFIX = ".previous", ".failed"
+# Of each file, with each suffix.
+VERSION_COUNT_MAX = 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,16 +62,25 @@ class ProjectPlace:
         """Whether the app's files have come from the form, which may then replace them unseen."""
         return self.is_own and (self.layout is None or self.is_original)
 
-    def aside(self, path: Path, suffix: str) -> Path:
-        """Return the place for another version of a file. In the owner's directory, git would not ignore its secrets."""
-        return (path.parent if self.is_own else own_directory(self.app)) / (path.name + suffix)
+    def make_room_aside(self, path: Path, suffix: str) -> Path:
+        """Return a free place for another version of a file. Earlier ones there get numbers, the oldest the highest.
+
+        It is never in the owner's directory, where git would not ignore its secrets. Raises `HostError`.
+        """
+        newest = (path.parent if self.is_own else own_directory(self.app)) / (path.name + suffix)
+        places = [newest, *(newest.with_name(f"{newest.name}.{number}") for number in range(1, VERSION_COUNT_MAX))]
+        taken_count = len(list(takewhile(Path.exists, places)))
+        for place, next_place in reversed(list(pairwise(places[: taken_count + 1]))):
+            with disk_errors(place):
+                place.replace(next_place)
+        return newest
 
     def write_kept_files(self) -> None:
         """Write those that are missing, or that another machine has deployed since. Raises `HostError`."""
         if self.layout is not None:
             for path in () if self.is_original else self.layout.conflicts():
                 with disk_errors(path):
-                    path.replace(self.aside(path, PREVIOUS_SUFFIX))
+                    path.replace(self.make_room_aside(path, PREVIOUS_SUFFIX))
             self.layout.write_missing()
 
     def confinement(self) -> Confinement:

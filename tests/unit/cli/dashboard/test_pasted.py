@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from formation.apps.deploy.data.renaming import origin_of
-from formation.cli.dashboard import pasted
+from formation.cli.dashboard import pasted, project_place
 from formation.cli.dashboard.pasted import PastedProject, stored_compose
 from formation.cli.dashboard.project_place import find_place, pasted_place
 from formation.compose.definition import Location
@@ -59,6 +59,22 @@ def test_failed_edits_leave_the_working_files_in_place(directory):
     files = files_in(directory)
     assert (files["compose.yaml"], files[".env"]) == (WEB, "PASSWORD=hunter2\nTAG=1\n")
     assert (files["compose.yaml.failed"], files[".env.failed"]) == (WEB.replace("web", "site"), files[".env"] + "TAG=3\n")
+
+
+def test_each_version_outlasts_later_edits_up_to_the_limit(directory, monkeypatch):
+    monkeypatch.setattr(project_place, "VERSION_COUNT_MAX", 3)
+    for text in ("# one", "# two"):
+        fail_to_deploy(PastedProject(pasted_place("shop"), text, ""))
+    for text in ("# three", "# four", "# five"):
+        PastedProject(pasted_place("shop"), text, "").save()
+    assert {name.removeprefix("compose.yaml"): text for name, text in files_in(directory).items() if name != ".env"} == {
+        "": "# five",
+        ".previous": "# four",
+        ".previous.1": "# three",
+        ".previous.2": WEB,
+        ".failed": "# two",
+        ".failed.1": "# one",
+    }
 
 
 def test_a_failure_does_not_undo_a_later_edit(directory):
