@@ -175,6 +175,8 @@ class BackupSet(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 RESTORING = "restoring"
 """The `CopyStatus.activity` of a VM whose disks have not all arrived."""
+STRETCHED = "points are taken less often, so that the VM is paused for little of the time"
+"""The `CopyStatus.problem` of a VM whose captures have paused it for too long."""
 
 
 class CopyStatus(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

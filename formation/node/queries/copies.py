@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from formation.core.model.copies import RESTORING, BackupSet, CopyState, CopySummary, Point
+from formation.core.model.copies import RESTORING, STRETCHED, BackupSet, CopyState, CopySummary, Point
 from formation.core.spec import VmRecord
 from formation.core.spec.mirrors import recover_command
 
@@ -62,6 +62,8 @@ def summarise_copies(
         if away
         else f"add a node, make space on one, or formation vm update {name} --copies COUNT"
     )
+    if cause == STRETCHED:
+        fix = f"check whether {name_of(runner)} or its disk is too busy, or formation vm update {name} --copy-every DURATION"
     if held and held[-1] is not good:
         cause = cause or "no other node has its image yet"
         fix = f"wait for the transfer, or run on another node: formation image pull {sole_image(held[-1])[:19]}"

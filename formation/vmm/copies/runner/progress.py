@@ -12,7 +12,7 @@ import trio
 
 from formation.core.errors import FormationError
 from formation.core.event.copies import CopyReported
-from formation.core.model.copies import RESTORING, BackupSet, CopyPolicy, CopyStatus, is_automatic
+from formation.core.model.copies import RESTORING, STRETCHED, BackupSet, CopyPolicy, CopyStatus, is_automatic
 from formation.core.spec import VmRecord
 from formation.state.change_feed import Level
 from formation.vmm.copies.context import CopyContext
@@ -29,7 +29,6 @@ PROGRESS_INTERVAL_S_MIN = 15.0
 ACTIVITY_S_MIN = 5.0
 PROBLEM_LENGTH_MAX = 256
 NO_OTHER_NODE = "the cluster has no other node"
-STRETCHED = "points are taken less often, so that the VM is paused for little of the time"
 
 
 class CopyReporter:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from formation.core.model.copies import BackupSet, CopyPolicy, CopyState, CopyStatus, CopySummary, Point, PointRef
+from formation.core.model.copies import STRETCHED, BackupSet, CopyPolicy, CopyState, CopyStatus, CopySummary, Point, PointRef
 from formation.core.spec import Resources, VmPhase, VmStatus, VolumeSpec
 from formation.node.features.copies import copies_finding
 from formation.node.queries.copies import summarise_copies
@@ -90,6 +90,10 @@ def test_state_names_the_newest_good_copy_and_the_cause(case: str) -> None:
     assert (found.state, found.point, bool(found.holders)) == (state, point, bool(point))
     assert cause in found.cause
     assert bool(found.fix) == (state in ("late", "missing", "degraded", "unset", "alone"))
+
+
+def test_long_pauses_are_not_blamed_on_a_lack_of_nodes() -> None:
+    assert "n1 or its disk is too busy" in summary((OLD, "n2"), problem=STRETCHED, behind_since_ms=1).fix
 
 
 def test_every_state_has_a_case() -> None:

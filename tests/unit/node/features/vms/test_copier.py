@@ -19,11 +19,11 @@ from formation.backup.source import BLOCK_SIZE_BYTES as BLOCK
 from formation.core.errors import ConflictError, HostError, QuorumError, UnavailableError
 from formation.core.event import PointRecorded, SnapshotWished, VmCopiesSet, VmDesired, VmSubmitted
 from formation.core.event.copies import sign_receipt
-from formation.core.model.copies import CopyPolicy, CopyStatus
+from formation.core.model.copies import STRETCHED, CopyPolicy, CopyStatus
 from formation.core.spec import Desired, VolumeSpec, WhenCutOff
 from formation.state.change_feed import Level
 from formation.vmm import ledger
-from formation.vmm.copies.runner.progress import NO_OTHER_NODE, STRETCHED
+from formation.vmm.copies.runner.progress import NO_OTHER_NODE
 from formation.vmm.hypervisor.capture import Capture
 from tests.sim.machines import cluster
 from tests.unit.backup.points import file_of
