@@ -67,13 +67,14 @@ def test_the_home_comes_back_at_its_address_after_each_loss() -> None:
     with running_home() as home:
         attic, words = home.server, home.lan.directory / "words.txt"
         attic.formation("key", "backup", words)
+        for name in PROJECTS:
+            attic.formation("app", "backup", name)
         attic.formation("app", "allow", "feeds", "192.168.1.20:80")
         attic.formation("app", "updates", "wiki", "--mode", "notify", "--wait-days", "5")
         attic.formation("net", "address", HOME_ADDRESS)
         home.visitor.server, settings = HOME_ADDRESS, settings_of(attic)
         cellar, shed = home.lan.add_node("cellar"), home.lan.add_node("shed")
         attic.formation("voter", "add", "cellar", "shed")
-        attic.formation("app", "backup", "wiki")
 
         for survivor in (cellar, shed):
             writes = await_copies(home)
