@@ -175,15 +175,28 @@ def test_a_machine_stays_while_an_app_waits_for_it(monkeypatch):
     play(story, voter_count=3, lost=2)
 
 
+def test_the_first_machine_approves_its_owners_removal_only_of_a_voter_that_it_cannot_reach():
+    async def story(world, command, _):
+        await command("voter remove n2 --yes", at=1)
+        await trio.sleep(30)
+        assert voters(world, 0) == ["n0", "n1", "n2"]
+        await command("voter withdraw n2", at=1)
+        await lose(world, 2)
+        status, _, messages = await command("recover --yes", at=1)
+        assert (status, voters(world, 0)) == (0, ["n0", "n1"]), messages
+
+    play(story, voter_count=3, lost=2, admins=(1,))
+
+
 @deep
 def test_a_removal_that_needs_the_other_voter_names_the_command():
     async def story(world, command, _):
         await lose(world, 2)
         status, _, messages = await command("recover --yes", at=1)
         assert (status, "on n0: formation voter approve n2" in messages) == (1, True), messages
-        assert ((await command("recover --yes"))[0], voters(world, 0)) == (0, ["n0", "n1"])
+        assert ((await command("voter approve n2"))[0], voters(world, 0)) == (0, ["n0", "n1"])
 
-    play(story, voter_count=3, lost=2, admins=(1, 2))
+    play(story, voter_count=3, lost=2, admins=(1, 2), owners={0: OTHER})
 
 
 def test_a_lost_second_machine_without_a_vote_is_dismissed_too():

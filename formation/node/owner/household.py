@@ -36,6 +36,10 @@ class Household:
         with suppress(UnreadableFileError):
             self._used = list(read_list(self._path, "accounts", str, fix=""))
 
+    def owners(self) -> Collection[str]:
+        """Return the accounts that own this node."""
+        return self._owners.accounts()
+
     def includes(self, account: str) -> bool:
         """Whether an account belongs to it. A node without an owner, as from release 0.2.0, cannot tell, and includes all."""
         owners = self._owners.accounts()

@@ -34,13 +34,9 @@ async def maybe_lose_one_of_many(world, user):
     world.destroyed.add(lost)
     await world.cut_power(lost)
     await trio.sleep(rng.choice((0, 10, 40)))
-    # No simulated voter has an admin, so each gives its own approval.
-    for index in voters:
-        world.trace(f"USER on n{index}: {COMMAND}")
-        with pytest.MonkeyPatch.context() as patch:
-            status, _, messages = await CommandLine(user._terminal, patch).run("recover --yes", at=index)
-        if not status or "needs another voter's approval" not in messages:
-            break
+    world.trace(f"USER on n{voters[0]}: {COMMAND}")
+    with pytest.MonkeyPatch.context() as patch:
+        status, _, messages = await CommandLine(user._terminal, patch).run("recover --yes", at=voters[0])
     if status and was_whole:
         world.checks.fail("returns", f"{COMMAND} failed: {messages}")
     world.checks.fault_count -= 1

@@ -5,7 +5,8 @@ its settings. The last two follow from the state alone, and last only while thei
 decision wins, so a voter's operator can withdraw.
 
 1. Its operator ran the command on it.
-2. One of its `node.admins` signed the motion, at any voter.
+2. One of its `node.admins` signed the motion, at any voter. Its owner's signature suffices to remove voters that it cannot
+   reach itself, unless the cluster would then tolerate fewer Byzantine voters.
 3. It, or one of its admins, invited the node as a voter.
 4. *The third voter.* In a committee of two, the voter that joined as the other's invited voter approves the other's invited
    third voter. Two voters tolerate no fault, so this weakens no guarantee.
@@ -84,8 +85,7 @@ def _implied(state: State, motion: Motion, given: Collection[str], now_ms: int) 
         return set()
     (subject,) = map(node_id_of, motion.public_keys)
     if motion.remove:
-        is_harmless = byzantine_count_max(len(voters) - 1) == byzantine_count_max(len(voters))
-        is_resignation = subject in given and is_harmless
+        is_resignation = subject in given and _keeps_byzantine_bound(state, 1)
         return {voter for voter in voters if is_resignation and not state.is_banned(public_key_of_node(voter))}
     invitation = state.invitations.members.get(subject)
     if len(voters) != 2 or invitation is None or not _is_open(state, invitation, now_ms) or invitation.issuer not in given:
@@ -136,18 +136,43 @@ def read_signed_motion(raw: bytes, state: State, *, verify: Verify, network_id: 
     return signed, decode(signed.intent.body, Motion, what="motion")
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Trust:
+    """Whose motions a voter records as its own (rule 2)."""
+
+    admins: Collection[str]
+    owners: Collection[str]
+    unreachable: frozenset[NodeId]
+    """The voters that it has not heard from for longer than a restart takes."""
+
+    def covers(self, account_id: str, motion: Motion, state: State) -> bool:
+        """Whether an account may decide on a motion."""
+        if account_id in self.admins:
+            return True
+        is_loss = not motion.add and self.unreachable.issuperset(map(node_id_of, motion.public_keys))
+        is_safe = not motion.is_forced and _keeps_byzantine_bound(state, len(motion.remove))
+        return account_id in self.owners and is_loss and is_safe
+
+
+def _keeps_byzantine_bound(state: State, removed_count: int) -> bool:
+    count = len(state.committee.committee.node_ids)
+    return count > removed_count and byzantine_count_max(count - removed_count) == byzantine_count_max(count)
+
+
 def admins_decisions(
-    state: State, own_id: NodeId, *, admins: Collection[str], verify: Verify, network_id: NetworkId, now_ms: int
+    state: State, own_id: NodeId, *, trust: Trust, verify: Verify, network_id: NetworkId, now_ms: int
 ) -> list[VoterApproved]:
-    """Return the events that record the motions which this voter's admins signed after its own last decision (rule 2)."""
+    """Return the events that record the motions which trusted accounts signed after this voter's own last decision."""
     newest: dict[str, VoterApproved] = {}
-    for raw in sorted({held.intent for held in state.approvals.held.values() if held.intent}) if admins else ():
+    for raw in sorted({held.intent for held in state.approvals.held.values() if held.intent}):
         try:
-            if parse_intent(raw).account_id not in admins:
+            if parse_intent(raw).account_id not in (*trust.admins, *trust.owners):
                 continue
             # The voter that stored the intent may be Byzantine, so only the signed part counts.
             signed, motion = read_signed_motion(raw, state, verify=verify, network_id=network_id)
         except DecodeError:
+            continue
+        if not trust.covers(signed.account_id, motion, state):
             continue
         at_ms = signed.intent.created_ms
         known = newest.get(motion.change_id) or state.approvals.held.get((own_id, motion.change_id))

@@ -21,6 +21,7 @@ from formation.core.ids import NodeId, public_key_of_node
 from formation.node.advertise import UNKNOWN_MEMBER_WAIT_S
 from formation.node.features.cluster.approvals import (
     PendingChange,
+    Trust,
     admins_decisions,
     in_turn,
     open_invitations,
@@ -108,6 +109,12 @@ async def obstacle_to(local: LocalNode, change: PendingChange) -> Obstacle | Non
     return None if own is not None and own.motion.is_forced else await find_obstacle(local, change.seats)
 
 
+def _trust_of(local: LocalNode) -> Trust:
+    others = (each for each in local.state.view.voter_ids() if each != local.node_id)
+    unreachable = frozenset(each for each in others if not local.is_reachable_member(each))
+    return Trust(admins=local.settings.admins, owners=local.household.owners(), unreachable=unreachable)
+
+
 class Proposer:
     """Acts on the approvals while this node is a voter."""
 
@@ -184,7 +191,7 @@ class Proposer:
             for event in admins_decisions(
                 local.state.replica.state,
                 local.node_id,
-                admins=local.settings.admins,
+                trust=_trust_of(local),
                 verify=verify_ed25519,
                 network_id=local.manifest.network_id,
                 now_ms=now_ms(local),
