@@ -35,6 +35,8 @@ REGRESSIONS = {
     "a job is due while a full disk has paused its app VM": 15800347,
     "a link flaps after each side has reported the loss of the other": 15800793,
     "an error in another task restarts the transfer of an incomplete disk": 20061007,
+    "a repeated recovery replaces a volume of its first attempt": 30001041,
+    "the outage has ended a VM of the survivor, which is about to restart": 30001075,
     "a service of the survivor is still booting at the end of a recovery": 7200027,
 }
 # Three nodes, with a failover and an update.

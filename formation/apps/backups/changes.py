@@ -197,7 +197,7 @@ def _app_questions(services: Sequence[ServiceRelease], restored: Collection[str]
     """Yield what would happen to the app's present services and data."""
     origins = {**origins_of_services(observed.name, services), **observed.origins}
     if replaced := sorted(observed.volumes.keys() & restored):
-        yield _replacement_text(replaced, observed.origins)
+        yield _replacement_text(replaced, origins)
     elif observed.members():
         yield f"the services of {observed.name} would be replaced"
     for service in services:

@@ -6,6 +6,7 @@ gets a response. The entry names only the app, because a hostname in a label is 
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import TypedDict
@@ -30,6 +31,8 @@ from formation.core.units import format_names
 
 # A boot on a small machine, and then that of a service which waits for the first.
 START_TIMEOUT_S = 180.0
+# For a service that has failed during the outage. Its guest starts it again after at most half of this.
+RETRY_TIMEOUT_S = 60.0
 POLL_S = 1.0
 _NAMED_COUNT_MAX = 4
 
@@ -92,17 +95,19 @@ def _settled_members(account: Account) -> dict[str, list[ShownVm]]:
     def read() -> dict[str, list[ShownVm]]:
         return {app.name: app_vms(api, owner, app.name) for app in list_apps(api, owner) if not is_clone(app)}
 
+    started_s = time.monotonic()
     for members in poll(read, timeout_s=START_TIMEOUT_S, interval_s=POLL_S):
-        stranded = api.fetch(GET_STATUS)["stranded_vms"]
-        if not any(_is_starting(vms, stranded) for vms in members.values()):
+        stranded, waited_s = api.fetch(GET_STATUS)["stranded_vms"], time.monotonic() - started_s
+        if not any(_is_starting(vms, stranded, waited_s=waited_s) for vms in members.values()):
             break
     return members
 
 
-def _is_starting(vms: Sequence[ShownVm], stranded: Collection[str]) -> bool:
+def _is_starting(vms: Sequence[ShownVm], stranded: Collection[str], *, waited_s: float) -> bool:
     late = [vm for vm in vms if not is_back(vm)]
-    is_stuck = any(vm["vm_id"] in stranded or is_failing(vm["phase"], vm["reason"]) or vm["phase"] == "failed" for vm in late)
-    return bool(late) and not is_stuck
+    if not late or any(vm["vm_id"] in stranded or vm["phase"] == "failed" for vm in late):
+        return False
+    return waited_s < RETRY_TIMEOUT_S or not any(is_failing(vm["phase"], vm["reason"]) for vm in late)
 
 
 def _try_urls(account: Account, visits: dict[str, list[Visit]], outcome: Outcome) -> None:
