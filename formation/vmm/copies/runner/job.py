@@ -416,7 +416,7 @@ class CopyJob:
                     stager.stage,
                     capture_since=partial(self._capture, requests, nursery),
                     progress=progress,
-                    on_captured=self._note_capture,
+                    on_captured=partial(self._note_capture, is_requested=bool(requests)),
                     may_borrow=is_brief,
                     spare_share=share,
                 )
@@ -454,14 +454,17 @@ class CopyJob:
                 request.participant.warning, request.participant.lacks_state = leader.warning, leader.lacks_state
             yield capture
 
-    def _note_capture(self, capture: Capture) -> None:
+    def _note_capture(self, capture: Capture, *, is_requested: bool) -> None:
+        self.parts.statistics.capture_count += 1
+        self.parts.statistics.pause_ms += capture.services_pause_ms or capture.pause_ms
+        if is_requested:
+            # A backup or an update must not leave the writes that follow it without a copy.
+            return
         if capture.services_pause_ms:
             pause_s = capture.services_pause_ms / 1000
             self.cadence.note_pause(pause_s, share_max=SERVICES_PAUSE_SHARE_MAX, burst_s=SERVICES_PAUSE_BURST_S)
         else:
             self.cadence.note_pause(capture.pause_ms / 1000)
-        self.parts.statistics.capture_count += 1
-        self.parts.statistics.pause_ms += capture.services_pause_ms or capture.pause_ms
 
     async def _find_base(self, delivery: Delivery) -> Base | None:
         """Return the point to write against, if any."""

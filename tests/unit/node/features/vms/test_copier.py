@@ -641,3 +641,17 @@ async def test_after_a_failover_the_old_runner_gets_a_copy(tmp_path, autojump_cl
         await nodes.boot_machines(old)
         await eventually(lambda: old in vm.indices(vm.head.holders) and vm.status == CopyStatus())
         assert row.encode() in await vm.content(old)
+
+
+async def test_the_pauses_of_requested_points_do_not_delay_the_next_copies(tmp_path, autojump_clock):
+    async with cluster(tmp_path, voters=2) as nodes:
+        disk = Disk(1)
+        vm = await Copied(nodes, disk).start()
+        await vm.first_point()
+        disk.pause_ms = 5000
+        for _ in range(3):
+            disk.write(0)
+            await vm.copier.copy_now(vm.vm_id)
+        disk.pause_ms, requested = 0, vm.head.number
+        disk.write(0)
+        await eventually(lambda: vm.head.number > requested, 2 * EVERY_S)
