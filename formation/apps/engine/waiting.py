@@ -94,6 +94,7 @@ class Waiter:
         self.vms: dict[str, ObservedVm] = {}
         self.redefined: set[str] = set()
         """The VMs whose revert would be that of this deployment's definition."""
+        self._absent_nodes: set[str] = set()
         self.stable_s = 0.0
         """How long a service must stay up, even if it is healthy."""
         self.has_edits = False
@@ -353,12 +354,16 @@ class Waiter:
                 break
             wait_s = start_limit_s + stop_timeout_s(vm.spec.process) if limit_s is None else limit_s
             if vm.phase is VmPhase.UNKNOWN:
-                text = f"{own_name(name)} is on an unreachable machine; if it still runs, it stops when that returns"
-                return self._report("warning", service_of(vm.spec), text)
+                return self._warn_of_absence(vm.node)
             if time.monotonic() - started_s > wait_s:
                 return self._report("warning", service_of(vm.spec), f"{own_name(name)} has not stopped yet: {_state_of(vm)}")
             yield f"{own_name(name)} to stop"
         return None
+
+    def _warn_of_absence(self, node: str) -> None:
+        if node not in self._absent_nodes:
+            self._absent_nodes.add(node)
+            self._report("warning", "", f"{node} is unreachable; if it still runs these services, they stop when it returns")
 
     def route(self, target: str) -> Wait:
         """Wait until a new route leads to its target, if that runs already. The target's node first checks the route's port."""
