@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import subprocess
 import threading
@@ -28,9 +29,11 @@ def check_mountable(directory: Path) -> str:
     if not (program := find_program("sshfs")):
         raise HostError("cannot mount the volume: sshfs is not installed", hint=install_hint("sshfs"))
     try:
-        is_free = not (os.path.ismount(directory) or any(directory.iterdir()))
+        is_free = not (os.path.ismount(os.path.realpath(directory)) or any(directory.iterdir()))
     except OSError as exc:
-        raise UsageError(f"cannot mount at {directory}: {exc.strerror}", hint=f"mkdir {directory}") from exc
+        # A mount whose program was killed stays until someone unmounts it.
+        fix = "fusermount3 -u" if exc.errno == errno.ENOTCONN else "mkdir"
+        raise UsageError(f"cannot mount at {directory}: {exc.strerror}", hint=f"{fix} {directory}") from exc
     if not is_free:
         raise UsageError(f"cannot mount at {directory}: it is not an empty directory", hint="create one with mkdir")
     return program
@@ -46,7 +49,9 @@ def serve_mount(
       UnavailableError: the server has ended.
     """
     options = _OPTIONS + ("" if may_write else ",ro")
-    command = (check_mountable(directory), "-f", "-o", options, f":{source}", str(directory.absolute()))
+    # A link to a mount point is not one itself.
+    point = os.path.realpath(directory)
+    command = (check_mountable(directory), "-f", "-o", options, f":{source}", point)
     lost: list[str] = []
     with TemporaryFile() as errors:
         # Ctrl-C must not reach it, so that it ends while its server still responds.
@@ -57,7 +62,7 @@ def serve_mount(
         try:
             threading.Thread(target=_send_requests, args=(process, session), daemon=True).start()
             responding.start()
-            while process.poll() is None and not (lost or os.path.ismount(directory)):
+            while process.poll() is None and not (lost or os.path.ismount(point)):
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(_POLL_INTERVAL_S)
             if process.returncode is None and not lost:

@@ -1,0 +1,91 @@
+"""Mounts with the real sshfs, of a directory that rclone serves over pipes in place of a guest."""
+
+import errno
+import os
+import shutil
+import subprocess
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from formation.client.volumes import sshfs
+from formation.core.errors import UsageError
+from formation.core.model.guest_exec import Frame, Kind
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(60),
+    pytest.mark.skipif(not (shutil.which("sshfs") and shutil.which("rclone")), reason="needs sshfs and rclone"),
+    pytest.mark.skipif(not os.access("/dev/fuse", os.W_OK), reason="needs /dev/fuse"),
+]
+
+
+class Server:
+    """Stands in for the session of the guest's SFTP server."""
+
+    def __init__(self, process):
+        self.process = process
+
+    def write(self, data):
+        with suppress(BrokenPipeError):
+            self.process.stdin.write(data)
+            return True
+        return False
+
+    def frames(self):
+        while data := self.process.stdout.read(4096):
+            yield Frame(Kind.DATA, data)
+
+    def abort(self):
+        self.process.kill()
+
+
+@pytest.fixture
+def server(tmp_path):
+    (volume := tmp_path / "volume").mkdir()
+    (volume / "file").write_text("content")
+    command = ("rclone", "serve", "sftp", "--stdio", "--config=", volume)
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+        yield Server(process)
+        process.kill()
+
+
+@pytest.fixture
+def point(tmp_path):
+    (point := tmp_path / "point").mkdir()
+    return point
+
+
+def serve(server, directory, use):
+    """Mount the volume, call `use`, and press Ctrl-C. The server ends if that takes too long."""
+
+    def on_mounted():
+        use()
+        raise KeyboardInterrupt
+
+    limit = threading.Timer(20, server.abort)
+    limit.start()
+    try:
+        sshfs.serve_mount(server, "/", directory, may_write=True, on_mounted=on_mounted)
+    finally:
+        limit.cancel()
+
+
+def test_a_link_to_a_directory_is_mounted_like_the_directory(server, point, tmp_path):
+    (link := tmp_path / "link").symlink_to(point)
+    seen = []
+    serve(server, link, lambda: seen.append((link / "file").read_text()))
+    assert seen == ["content"]
+
+
+def test_a_dead_mount_is_refused_with_the_command_that_removes_it(point, monkeypatch):
+    def iterdir(_):
+        raise OSError(errno.ENOTCONN, os.strerror(errno.ENOTCONN))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "iterdir", iterdir)
+        with pytest.raises(UsageError) as raised:
+            sshfs.check_mountable(point)
+    assert raised.value.hint == f"fusermount3 -u {point}"
