@@ -20,8 +20,56 @@ from formation.core.model.guest_exec import PAYLOAD_SIZE_MAX_BYTES, Kind
 _POLL_INTERVAL_S = 0.1
 # sshfs finishes the requests that are under way before it unmounts.
 _EXIT_TIMEOUT_S = 10.0
+# A flush to a slow disk is the longest request.
+SILENCE_S_MAX = 120.0
+_LENGTH_SIZE_BYTES = 4
 # Without its directory cache, the kernel's own lasts a second. `auto_unmount` also covers SIGKILL.
 _OPTIONS = "passive,dir_cache=no,auto_unmount,nosuid,nodev,fsname=formation"
+
+
+class _PacketCounter:
+    """Counts the complete packets in one direction of SFTP. Each begins with its length."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.size_bytes = 0
+        self._unfinished = bytearray()
+
+    @property
+    def is_in_packet(self) -> bool:
+        return bool(self._unfinished)
+
+    def feed(self, data: bytes) -> None:
+        self.size_bytes += len(data)
+        self._unfinished += data
+        while len(self._unfinished) >= _LENGTH_SIZE_BYTES:
+            end = _LENGTH_SIZE_BYTES + int.from_bytes(self._unfinished[:_LENGTH_SIZE_BYTES], "big")
+            if len(self._unfinished) < end:
+                return
+            del self._unfinished[:end]
+            self.count += 1
+
+
+class _Watchdog:
+    """Notices a server that has stopped responding. sshfs would wait for ever, and with it each process that uses the mount."""
+
+    def __init__(self) -> None:
+        self.requests, self.responses = _PacketCounter(), _PacketCounter()
+        self.has_ended = threading.Event()
+
+    def run(self, session: GuestSession, lost: list[str]) -> None:
+        """Break the session once a request has waited too long, and add the cause to `lost`."""
+        # Intervals are added up, so that the time for which this process was suspended does not count.
+        silent_s, received_bytes = 0.0, 0
+        while not self.has_ended.wait(_POLL_INTERVAL_S):
+            # Each request gets one response. A large request may be stuck before its end.
+            is_waiting = self.requests.count > self.responses.count or self.requests.is_in_packet
+            if not is_waiting or self.responses.size_bytes != received_bytes:
+                silent_s, received_bytes = 0.0, self.responses.size_bytes
+            elif (silent_s := silent_s + _POLL_INTERVAL_S) >= SILENCE_S_MAX:
+                lost.append(f"it has not responded for {SILENCE_S_MAX:.0f} s")
+                session.abort()
+                return
 
 
 def check_mountable(directory: Path) -> str:
@@ -46,21 +94,23 @@ def serve_mount(
 
     Raises:
       HostError: sshfs has failed.
-      UnavailableError: the server has ended.
+      UnavailableError: the server has ended, or has stopped responding.
     """
     options = _OPTIONS + ("" if may_write else ",ro")
     # A link to a mount point is not one itself.
     point = os.path.realpath(directory)
     command = (check_mountable(directory), "-f", "-o", options, f":{source}", point)
     lost: list[str] = []
+    watchdog = _Watchdog()
     with TemporaryFile() as errors:
         # Ctrl-C must not reach it, so that it ends while its server still responds.
         process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, start_new_session=True
         )
-        responding = threading.Thread(target=_pass_responses, args=(session, process, lost), daemon=True)
+        responding = threading.Thread(target=_pass_responses, args=(session, process, watchdog.responses, lost), daemon=True)
         try:
-            threading.Thread(target=_send_requests, args=(process, session), daemon=True).start()
+            threading.Thread(target=_send_requests, args=(process, session, watchdog.requests), daemon=True).start()
+            threading.Thread(target=watchdog.run, args=(session, lost), daemon=True).start()
             responding.start()
             while process.poll() is None and not (lost or os.path.ismount(point)):
                 with suppress(subprocess.TimeoutExpired):
@@ -73,6 +123,7 @@ def serve_mount(
                     # This is the usual end, after which a detached volume is still backed up.
                     return
         finally:
+            watchdog.has_ended.set()
             _end(process)
             causes = list(lost)
             session.abort()
@@ -87,14 +138,16 @@ def serve_mount(
             raise HostError(f"sshfs failed: {cause}", hint=f"check that you can write to {directory} and to /dev/fuse")
 
 
-def _send_requests(process: subprocess.Popen[bytes], session: GuestSession) -> None:
+def _send_requests(process: subprocess.Popen[bytes], session: GuestSession, counter: _PacketCounter) -> None:
     assert process.stdout is not None
     with process.stdout as requests:
-        while (data := os.read(requests.fileno(), PAYLOAD_SIZE_MAX_BYTES)) and session.write(data):
-            pass
+        while data := os.read(requests.fileno(), PAYLOAD_SIZE_MAX_BYTES):
+            counter.feed(data)
+            if not session.write(data):
+                return
 
 
-def _pass_responses(session: GuestSession, process: subprocess.Popen[bytes], lost: list[str]) -> None:
+def _pass_responses(session: GuestSession, process: subprocess.Popen[bytes], counter: _PacketCounter, lost: list[str]) -> None:
     """Add to `lost` why the server has ended. The end of its input then makes sshfs unmount."""
     assert process.stdin is not None
     messages = b""
@@ -102,6 +155,7 @@ def _pass_responses(session: GuestSession, process: subprocess.Popen[bytes], los
         try:
             for frame in session.frames():
                 if frame.kind is Kind.DATA:
+                    counter.feed(frame.data)
                     responses.write(frame.data)
                     responses.flush()
                 elif frame.kind is Kind.ERROR_DATA:

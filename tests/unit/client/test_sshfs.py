@@ -3,15 +3,16 @@
 import errno
 import os
 import shutil
+import signal
 import subprocess
 import threading
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
 from formation.client.volumes import sshfs
-from formation.core.errors import UsageError
+from formation.core.errors import UnavailableError, UsageError
 from formation.core.model.guest_exec import Frame, Kind
 
 pytestmark = [
@@ -58,19 +59,26 @@ def point(tmp_path):
     return point
 
 
+@contextmanager
+def time_limit(server):
+    """End the server if the block takes too long. A signal cannot interrupt a request to the mount."""
+    limit = threading.Timer(20, server.abort)
+    limit.start()
+    try:
+        yield
+    finally:
+        limit.cancel()
+
+
 def serve(server, directory, use):
-    """Mount the volume, call `use`, and press Ctrl-C. The server ends if that takes too long."""
+    """Mount the volume, call `use`, and press Ctrl-C."""
 
     def on_mounted():
         use()
         raise KeyboardInterrupt
 
-    limit = threading.Timer(20, server.abort)
-    limit.start()
-    try:
+    with time_limit(server):
         sshfs.serve_mount(server, "/", directory, may_write=True, on_mounted=on_mounted)
-    finally:
-        limit.cancel()
 
 
 def test_a_link_to_a_directory_is_mounted_like_the_directory(server, point, tmp_path):
@@ -89,3 +97,29 @@ def test_a_dead_mount_is_refused_with_the_command_that_removes_it(point, monkeyp
         with pytest.raises(UsageError) as raised:
             sshfs.check_mountable(point)
     assert raised.value.hint == f"fusermount3 -u {point}"
+
+
+@pytest.mark.parametrize("operation", [Path.read_bytes, lambda path: path.write_bytes(bytes(2**22))], ids=["read", "write"])
+def test_a_silent_server_ends_the_mount_and_releases_its_users(server, point, monkeypatch, operation):
+    def on_mounted():
+        monkeypatch.setattr(sshfs, "SILENCE_S_MAX", 1, raising=False)
+        server.process.send_signal(signal.SIGSTOP)
+        with pytest.raises(OSError, match="Errno"):
+            operation(point / "file")
+
+    with time_limit(server), pytest.raises(UnavailableError, match="has not responded for 1 s"):
+        sshfs.serve_mount(server, "/", point, may_write=True, on_mounted=on_mounted)
+
+
+def test_a_mount_that_nobody_uses_is_not_silent(server, point, monkeypatch):
+    data = os.urandom(2**20)
+
+    def use():
+        (point / "large").write_bytes(data)
+        with monkeypatch.context() as patch:
+            patch.setattr(sshfs, "SILENCE_S_MAX", 1, raising=False)
+            with pytest.raises(subprocess.TimeoutExpired):
+                server.process.wait(2)
+        assert (point / "large").read_bytes() == data
+
+    serve(server, point, use)
