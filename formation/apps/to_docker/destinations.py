@@ -14,6 +14,7 @@ from formation.compose.definition import AppDefinition, ServiceDefinition
 from formation.compose.mapping.host_paths import Content, content_of, resolved
 from formation.compose.names import anonymous_volume_name
 from formation.core.app import MountKind, ServiceRelease, volume_paths
+from formation.core.files.space import mount_points_from
 from formation.core.model.workload.copied import SINGLE_FILE
 
 
@@ -157,8 +158,10 @@ def path_problems(bound: BoundPath, inventory: Inventory, *, in_use: Collection[
     path = bound.path
     write_back = "set its mount to `host` in x-formation.mounts, and run formation up, which writes its files back"
     parent = next(each for each in path.parents if os.path.exists(each))
-    if os.path.ismount(path):
-        yield Problem(f"{bound.label} cannot be replaced, because it is a mount point", write_back)
+    if points := mount_points_from(path):
+        # An inner mount would move along with the former content, and cover the new files after the next boot.
+        which = "it" if points[0] == path else points[0]
+        yield Problem(f"{bound.label} cannot be replaced, because {which} is a mount point", write_back)
     elif inner := [each for each in in_use if each.is_relative_to(path)]:
         yield Problem(f"{bound.label} cannot be replaced, because {min(inner)} must stay where it is", write_back)
     elif not os.access(parent, os.W_OK | os.X_OK):

@@ -15,12 +15,12 @@ from contextlib import suppress
 import trio
 
 from formation.core.errors import FormationError
+from formation.core.files.space import read_mounts
 from formation.core.model.workload.reasons import FOLDER_FAILED, FOLDERS_DIVIDED
 from formation.core.share import SHARED_FILE, ShareSpec
 from formation.pack.guest import AGENT_PROGRAM
 from formation.vmm.devices.folders.layout import find_divided
 from formation.vmm.devices.folders.offers import FolderMissingError, FolderOffers
-from formation.vmm.devices.folders.paths import read_mounts
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.hypervisor.hardware import Share
 from formation.vmm.sandbox.preload import is_same_inode

@@ -15,9 +15,10 @@ from dataclasses import dataclass, replace
 from itertools import permutations
 from pathlib import Path
 
+from formation.core.files.space import Mount, mount_of, read_mounts
 from formation.core.share import SHARED_FILE
 from formation.pack.guest import share_layout_cpio
-from formation.vmm.devices.folders.paths import Mount, mount_of, path_within, read_mounts
+from formation.vmm.devices.folders.paths import path_within
 from formation.vmm.hypervisor.hardware import Share
 from formation.vmm.hypervisor.interface import BootRequest
 from formation.vmm.sandbox.preload import find_compiler

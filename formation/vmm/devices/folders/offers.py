@@ -23,6 +23,7 @@ import trio
 
 from formation.core.errors import ConflictError, DeniedError, FormationError, HostError, NotFoundError, UsageError
 from formation.core.files.formats import encode_file, read_file
+from formation.core.files.space import mount_of, read_mounts
 from formation.core.linux.syscalls import OwnedFd, open_directory, open_real_path, reaching_as
 from formation.core.model.workload.container import SHARES_DIRECTORY
 from formation.core.share import ShareSpec, access_label, file_share_path, folder_share_name, is_folder, share_label
@@ -208,7 +209,7 @@ class FolderOffers:
         with suppress(NotFoundError):
             return self._check_new(offer)
         path, owners = Path(offer.path), owners_of(offer.user)
-        mount_point = paths.mount_of(path, paths.read_mounts()).point
+        mount_point = mount_of(path, read_mounts()).point
         if point := self._unmounted_above(path, mount_point):
             raise ConflictError(f"nothing is mounted at {point}", hint=f"mount {point} first")
         missing = [each for each in (*reversed(path.parents), path) if not os.path.lexists(each)]
@@ -250,7 +251,7 @@ class FolderOffers:
             _open_as(owners, path, is_read_only=offer.is_read_only, is_file=bool(offer.is_file))
         except OSError as exc:
             failure = _explained(exc, offer)
-        mounts, protected = paths.read_mounts(), paths.protected_paths(self._private)
+        mounts, protected = read_mounts(), paths.protected_paths(self._private)
         if offer.mount_point != "/" and all(str(mount.point) != offer.mount_point for mount in mounts):
             raise HostError("its file system is not mounted", hint="mount it, or offer the folder again if it has moved")
         if (other := paths.find_overlap(path, protected, mounts)) is not None:
@@ -258,7 +259,7 @@ class FolderOffers:
             raise DeniedError(f"it overlaps {what} is {protected[other]}", hint="choose a directory that holds only data")
         if failure is not None:
             raise failure
-        return owners, paths.mount_of(path, mounts).point
+        return owners, mount_of(path, mounts).point
 
 
 def _open_as(owners: Owners, path: Path, *, is_read_only: bool, is_file: bool = False) -> None:

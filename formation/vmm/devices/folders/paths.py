@@ -2,8 +2,6 @@
 
 A path is refused if it overlaps a protected one. Both are compared by where they are in their file systems, so a bind mount
 hides nothing.
-
-Source: proc_pid_mountinfo(5).
 """
 
 from __future__ import annotations
@@ -11,14 +9,13 @@ from __future__ import annotations
 import fcntl
 import os
 import pwd
-import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 
 import formation
+from formation.core.files.space import Mount, mount_of, read_mounts, unescaped_path
 from formation.core.linux.syscalls import OwnedFd
 
 _SYSTEM = (
@@ -29,28 +26,6 @@ _SYSTEM = (
 _REMOVABLE = Path("/run/media")
 _KEYS_IN_HOME = (".ssh", ".gnupg", ".config/formation", ".local/share/formation")
 _FS_IOC_GETVERSION = 0x8008_7601
-_ESCAPE = re.compile(rb"\\([0-7]{3})")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Mount:
-    """A mounted file system."""
-
-    point: Path
-    device: str
-    root: Path
-    """The directory of the file system that appears at `point`."""
-    is_read_only: bool = False
-
-
-def read_mounts() -> tuple[Mount, ...]:
-    """Return the visible mounts, without the triggers of automounts."""
-    by_point = {}
-    for fields in map(bytes.split, Path("/proc/self/mountinfo").read_bytes().splitlines()):
-        if fields[fields.index(b"-") + 1] != b"autofs":
-            point, root, is_read_only = _unescaped(fields[4]), _unescaped(fields[3]), b"ro" in fields[5].split(b",")
-            by_point[point] = Mount(point=point, device=fields[2].decode(), root=root, is_read_only=is_read_only)
-    return tuple(by_point.values())
 
 
 def mount_points_in(root: bytes) -> list[bytes]:
@@ -72,14 +47,7 @@ def planned_mount_points(table: Path = Path("/etc/fstab")) -> Iterator[Path]:
     with suppress(OSError):
         for fields in map(bytes.split, table.read_bytes().splitlines()):
             if len(fields) > 1 and not fields[0].startswith(b"#") and fields[1].startswith(b"/"):
-                yield Path(os.path.realpath(_unescaped(fields[1])))
-
-
-def mount_of(path: Path, mounts: Sequence[Mount]) -> Mount:
-    """Return the mount that contains a real path."""
-    around = (mount for mount in mounts if path.is_relative_to(mount.point))
-    # The root of a chroot is not listed.
-    return max(around, key=lambda mount: len(mount.point.parts), default=Mount(point=Path("/"), device="", root=Path("/")))
+                yield Path(os.path.realpath(unescaped_path(fields[1])))
 
 
 def protected_paths(private: Iterable[Path]) -> dict[Path, str]:
@@ -128,7 +96,3 @@ def _places(path: Path, mounts: Sequence[Mount]) -> dict[Path, tuple[str, Path]]
 def _place(path: Path, mounts: Sequence[Mount]) -> tuple[str, Path]:
     mount = mount_of(path, mounts)
     return mount.device, mount.root / path.relative_to(mount.point)
-
-
-def _unescaped(field: bytes) -> Path:
-    return Path(os.fsdecode(_ESCAPE.sub(lambda found: bytes([int(found[1], 8) & 0xFF]), field)))

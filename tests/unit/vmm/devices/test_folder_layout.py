@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
+from formation.core.files.space import Mount
 from formation.vmm.devices.folders.layout import find_divided, plan_layout
-from formation.vmm.devices.folders.paths import Mount
 from formation.vmm.hypervisor.hardware import Owners, Share
 
 ROOT, USER = Owners(user=0, groups=(0,)), Owners(user=1000, groups=(1000,), uid_map=((0, 1000, 1),))

@@ -16,12 +16,13 @@ from formation.backup.folders.restic import ERROR_LINE_COUNT_MAX, ROOT, Outcome,
 from formation.backup.folders.snapshot import UNKNOWN_BYTE, as_listed
 from formation.backup.target.record import FolderSnapshot
 from formation.core.errors import HostError
+from formation.core.files.space import read_mounts
 from formation.core.linux.syscalls import OwnedFd
 from formation.core.units import MIB, format_count
 from formation.node.features.backups.folders.changes import is_empty
 from formation.node.features.backups.folders.wire import NAMED_COUNT_MAX
 from formation.vmm.devices.folders.hidden import NOT_DATA, REPLACED, STAGING
-from formation.vmm.devices.folders.paths import directory_identity, read_mounts
+from formation.vmm.devices.folders.paths import directory_identity
 from formation.vmm.disks.mirrors.scan import is_data, stored_bytes
 
 # A plan waits for the size.
