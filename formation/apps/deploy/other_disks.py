@@ -20,6 +20,7 @@ from formation.apps.engine.session import AppSession
 from formation.compose.mapping.host_paths import resolved
 from formation.core.app import MountKind
 from formation.core.errors import NotFoundError
+from formation.core.files.space import mount_of, mount_points_from, read_mounts
 from formation.core.units import format_names
 
 _NAMED_COUNT_MAX = 3
@@ -30,7 +31,12 @@ def with_in_place_offer(session: AppSession, plan: AppPlan, plan_with: Callable[
     directories = _data_directories(plan)
     if not directories or (node_device := _node_device(session)) is None:
         return plan
-    apart = {path: name for path, name in directories.items() if device_of(path) not in (None, node_device)}
+    apart: dict[Path, str] = {}
+    for path, name in directories.items():
+        # A volume would also get the files of the mounts inside its directory.
+        places = (each for each in (path, *mount_points_from(path)) if device_of(each) not in (None, node_device))
+        if (place := next(places, None)) is not None:
+            apart[path] = os.path.join(name, *place.relative_to(path).parts)
     if not apart:
         return plan
     names = format_names(apart.values(), count_max=_NAMED_COUNT_MAX)
@@ -62,7 +68,11 @@ def _node_device(session: AppSession) -> int | None:
 
 
 def device_of(path: Path) -> int | None:
-    """Return the device of a path, or of the nearest directory above it that can be seen."""
+    """Return the device of the file system that has a path, or would have it."""
+    with suppress(FileNotFoundError):
+        # `stat` shows another device for each subvolume of one btrfs.
+        if device := mount_of(resolved(path), read_mounts()).device:
+            return os.makedev(*map(int, device.split(":")))
     for each in (path, *path.parents):
         with suppress(OSError):
             return each.stat().st_dev
