@@ -76,7 +76,7 @@ class Copier:
                 self.docker.mounted(f"{self.helper}-old", "type=volume", f"source={name}", "readonly", "volume-nocopy"),
                 self.docker.mounted(self.helper, "type=volume", f"source={kept}", "volume-nocopy"),
                 self.docker.stream("cp", f"{self.helper}-old:{MOUNT_POINT}", "-") as archive,
-                self.docker.feed("cp", "-", f"{self.helper}:/") as write,
+                self._writing() as write,
             ):
                 while piece := archive.read(_PIECE_SIZE_BYTES):
                     write(piece)
@@ -161,7 +161,7 @@ class Copier:
                 if not tree or (unless_equal and not attributes and _is_equal(channel, subpath, tree, unless_equal)):
                     continue
                 channel.meter.begin("copying", size_of(tree, tree))
-                with self.docker.feed("cp", "-", f"{self.helper}:/") as write:
+                with self._writing() as write:
                     position = join(root, encode_path(part.position))
                     write_archive(channel, subpath, tree, write, root=position, attributes=attributes)
             file_count += len(files_among(tree, tree))
@@ -171,6 +171,14 @@ class Copier:
         text = f"copied {destination.label} ({totals})" if is_written else f"{destination.label} is up to date"
         self.report("done", "", text, since_s=started_s)
         return is_written
+
+    @contextmanager
+    def _writing(self) -> Iterator[Callable[[bytes], object]]:
+        """Yield what writes an archive to the helper container. Its files are on the disk when the block ends."""
+        with self.docker.feed("cp", "-", f"{self.helper}:/") as write:
+            yield write
+        # Docker flushes nothing, and only root can open its directory to flush that file system alone.
+        os.sync()
 
     @contextmanager
     def _reading(self, destination: Destination, part: Part, started_s: float) -> Iterator[Channel]:

@@ -10,6 +10,7 @@ Rules:
 
 from __future__ import annotations
 
+import os
 import secrets
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -98,6 +99,8 @@ class Handover:
             stop_services(self.session, (), report)
             with self._app_vm_opened(report):
                 self._copy_data(report, undo)
+            # The images, the containers and the renamed paths must outlast a power cut too, because nothing copies them again.
+            os.sync()
             self._check_unchanged()
 
     def _app_vm_opened(self, report: Reporter) -> AbstractContextManager[object]:
