@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import re
+import socket
 import subprocess
 import tarfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, TypeVar
 
@@ -14,6 +17,7 @@ import msgspec
 
 from formation.apps.from_docker.objects import Container, Image, Inventory, Network, Volume
 from formation.core.errors import FormationError, HostError
+from formation.core.files.space import mount_points_from
 from formation.core.linux.packages import find_program
 
 T = TypeVar("T")
@@ -59,6 +63,17 @@ class Docker:
     def volume_names(self) -> set[str]:
         """Return the names of all volumes."""
         return set(self.run("volume", "ls", "--quiet").decode(errors="replace").split())
+
+    def volume_directory(self) -> Path | None:
+        """Return a directory on the file system of the engine's volumes; None unless that is known to be on this machine."""
+        with suppress(HostError):
+            output = os.fsdecode(self.run("info", "--format={{.Name}} {{.DockerRootDir}}"))
+            host, _, root = output.strip().partition(" ")
+            if host == socket.gethostname() and os.path.isabs(root):
+                volumes = Path(root, "volumes")
+                # Only root can see into the engine's directory.
+                return volumes if os.path.isdir(volumes) or mount_points_from(volumes) else Path(root)
+        return None
 
     def image(self, reference: str) -> Image | None:
         """Return the image with this id or tag, if Docker has it."""

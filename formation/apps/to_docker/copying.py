@@ -27,8 +27,9 @@ from formation.client.trees.merge import files_among
 from formation.client.trees.reading import hash_files, list_tree, read_attributes
 from formation.client.trees.staging import check_not_importing
 from formation.client.volumes.api import Content, VolumesWithFiles
-from formation.core.errors import ConflictError, FormationError, error_from_code
+from formation.core.errors import ConflictError, FormationError, HostError, error_from_code
 from formation.core.files.os_errors import host_errors
+from formation.core.files.space import describe_disk, headroom_bytes
 from formation.core.trees.entries import Tree, encode_path, join
 from formation.core.units import format_count, format_size
 
@@ -66,8 +67,9 @@ class Copier:
     """Records the volumes that a later command must remove if this one is killed."""
     _incomplete: list[str] = field(default_factory=list)
 
-    def keep_volume(self, name: str, existing: Collection[str]) -> str:
+    def keep_volume(self, name: str, existing: Collection[str], size_bytes: int) -> str:
         """Copy one of Docker's volumes, which cannot be renamed, and return the name of the copy."""
+        _check_space(self.docker.volume_directory(), size_bytes, f"the copy of Docker's volume {name}")
         kept = next(each for number in count(1) if (each := f"{name}.replaced.{number}") not in existing)
         self.report("waiting", "", f"a copy of Docker's volume {name}")
         with ExitStack() as until_complete:
@@ -89,7 +91,7 @@ class Copier:
         """Create a volume of Docker with a destination's data."""
         self._create_volume(name, labels, self.undo)
         with self.docker.mounted(self.helper, "type=volume", f"source={name}", "volume-nocopy"):
-            self._copy(destination, _ROOT_IN_ARCHIVE)
+            self._copy(destination, _ROOT_IN_ARCHIVE, self.docker.volume_directory())
 
     def stage_path(self, bound: BoundPath) -> StagedPath | None:
         """Write a path's data beside it. Returns None if the path has that data already, or there is none."""
@@ -104,7 +106,7 @@ class Copier:
         self.undo.callback(self.discard, staged.directory)
         with self.docker.mounted(self.helper, "type=bind", f"source={staged.directory}"):
             root = join(_ROOT_IN_ARCHIVE, _FILE_NAME) if bound.is_file else _ROOT_IN_ARCHIVE
-            is_written = self._copy(bound, root, unless_equal=bound.path if len(bound.parts) == 1 else None)
+            is_written = self._copy(bound, root, staged.directory, unless_equal=bound.path if len(bound.parts) == 1 else None)
         if not is_written:
             self.discard(staged.directory)
         return staged if is_written else None
@@ -150,8 +152,12 @@ class Copier:
         undo.callback(self.docker.run, "volume", "rm", name, may_miss=True)
         self.docker.run("volume", "create", *(f"--label={key}={value}" for key, value in labels.items()), "--", name)
 
-    def _copy(self, destination: Destination, root: bytes, *, unless_equal: Path | None = None) -> bool:
-        """Write a destination's parts to the helper container, and return whether there was anything to write."""
+    def _copy(self, destination: Destination, root: bytes, disk: Path | None, *, unless_equal: Path | None = None) -> bool:
+        """Write a destination's parts to the helper container, and return whether there was anything to write.
+
+        Args:
+          disk: a directory on the file system that gets the files, if one is known.
+        """
         started_s, file_count, size_bytes, is_written = time.monotonic(), 0, 0, False
         for part in destination.parts:
             with self._reading(destination, part, started_s) as channel:
@@ -160,6 +166,7 @@ class Copier:
                 attributes = read_attributes(channel, subpath, tree)
                 if not tree or (unless_equal and not attributes and _is_equal(channel, subpath, tree, unless_equal)):
                     continue
+                _check_space(disk, size_of(tree, tree), "it")
                 channel.meter.begin("copying", size_of(tree, tree))
                 with self._writing() as write:
                     position = join(root, encode_path(part.position))
@@ -195,6 +202,13 @@ class Copier:
                 yield channel
         except FormationError as exc:
             raise error_from_code(exc.code, f"cannot copy {destination.label}: {exc.message}", exc.hint) from exc
+
+
+def _check_space(disk: Path | None, size_bytes: int, what: str) -> None:
+    """Raise `HostError` for a copy that would fill a disk, which the node's other apps may share."""
+    if disk is not None and size_bytes > (free_bytes := max(0, headroom_bytes(disk))):
+        message = f"{what} needs {format_size(size_bytes)}, and {describe_disk(disk)} has {format_size(int(free_bytes))} free"
+        raise HostError(message, hint="free some space there; in a copy, a sparse file takes its whole size")
 
 
 def _is_equal(channel: Channel, subpath: bytes, tree: Tree, path: Path) -> bool:

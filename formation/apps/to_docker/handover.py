@@ -141,7 +141,8 @@ class Handover:
         existing = docker.volume_names()
         for volume in named:
             if volume.label in existing:
-                self._note_kept(copier.keep_volume(volume.label, existing), volume.label)
+                size_bytes = self.plan.inventory.sizes_bytes.get(volume.label, 0)
+                self._note_kept(copier.keep_volume(volume.label, existing, size_bytes), volume.label)
         self._remove_containers(named, list(anonymous.values()))
         for volume in named:
             docker.run("volume", "rm", volume.label, may_miss=True)
