@@ -282,3 +282,22 @@ def test_a_new_machine_gets_the_ingress_role_from_a_backup(tmp_path, monkeypatch
         patch.setattr(Nodes, "__init__", partialmethod(Nodes.__init__, first_key=100))
         play(old, voter_count=1)
     play(new, voter_count=1, lost=None, seed=2)
+
+
+@pytest.mark.parametrize("flags", ["", pytest.param("--keep-machines", marks=deep)])
+def test_a_restore_does_not_take_the_backups_that_a_cut_off_machine_goes_on_making(tmp_path, flags):
+    async def story(world, command, do):
+        await do(lambda cloud: cloud.backups.targets.add("nas", str(tmp_path), every_s=60))
+        world.checks.fault_count += 1
+        world.partition(0)
+        await trio.sleep(130)
+        world.checks.allow_recovery("db", world.processes("db")[0].vm_id, is_empty=False)
+        await command(f"recover --yes {flags}", at=1)
+        await do(lambda cloud: cloud.backups.targets.add("nas2", str(tmp_path)), 1)
+        await trio.sleep(200)
+        plan = await do(lambda cloud: cloud.apps.plan_restore(APP), 1)
+        assert plan.found.backup.node_name == "n1"
+        with pytest.raises(UsageError, match=r"machine n0 .* has also made backups"):
+            await do(lambda cloud: cloud.apps.restore(APP), 1)
+
+    play(story, voter_count=3)

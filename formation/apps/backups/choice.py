@@ -8,6 +8,7 @@ from contextlib import suppress
 import msgspec
 
 from formation.api.accounts import GET_VALUE
+from formation.api.node import ShownNode
 from formation.apps.backups.catalog import CLUSTER, Catalog, Found, Source, Stored
 from formation.apps.backups.listing import ListedBackup, cluster_row, target_rows
 from formation.apps.backups.points import ClusterPoints
@@ -20,6 +21,7 @@ from formation.client.backups.credentials import find_access
 from formation.client.backups.targets import Targets
 from formation.client.copies.lookup import time_text
 from formation.client.intents import now_ms
+from formation.core.clock import hlc_ms
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError, NotFoundError, UnavailableError
 from formation.core.model.activity import restore_key
@@ -88,7 +90,7 @@ class Finder:
         return 0
 
     def _choose(self, wanted: Wanted) -> Choice:
-        selection = Selection(self._catalog, wanted, is_own=self._is_own, now_ms=now_ms())
+        selection = Selection(self._catalog, wanted, is_own=self._is_own, is_cut_off=self._is_cut_off, now_ms=now_ms())
         choice = selection.choose()
         doubts = [*self._doubts, *selection.unreadable.values()]
         if point := self._better_point(wanted, choice, has_doubts=bool(doubts)):
@@ -150,11 +152,27 @@ class Finder:
         release = found.backup.release
         if any((each.number, each.created_ms) == (release.number, release.created_ms) for each in self._observed.releases):
             return True
+        return self._node_of(found) is not None
+
+    def _is_cut_off(self, found: Found) -> bool:
+        """Whether an unreachable or removed machine has made a backup since the app came to the nodes that have it now."""
+        observed = self._observed
+        if not observed.own_volumes or not all(observed.volumes[name].is_node_up for name in observed.own_volumes):
+            return False
+        placements = (vm.record.placement for vm in observed.members())
+        placed_ms = min((hlc_ms(each.hlc) for each in placements if each is not None), default=0)
+        if found.until_ms <= placed_ms:
+            return False
+        node = self._node_of(found)
+        return node is None or not node["live"]
+
+    def _node_of(self, found: Found) -> ShownNode | None:
+        """Return the member that has made a backup with one of the present keys."""
         keys = (self._key, self._session.signer.key)
         for row in self._session.nodes():
             if any(WriterKey.derive(key, row["node_id"]).writer == found.writer for key in keys):
-                return True
-        return False
+                return row
+        return None
 
     def _list_targets(self) -> list[Stored]:
         records = []

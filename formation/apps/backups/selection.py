@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import dropwhile
 
 from formation.apps.backups.catalog import MACHINE_ID_LENGTH, Catalog, Found, Stored
 from formation.apps.backups.releases import volumes_of
@@ -128,9 +129,22 @@ def present_losses(volume: SavedVolume, present_bytes: int, origins: Origins) ->
 
 
 class Selection:
-    """One decision. `is_own` tells whether this cluster has made a backup."""
+    """One decision.
 
-    def __init__(self, catalog: Catalog, wanted: Wanted, *, is_own: Callable[[Found], bool], now_ms: int) -> None:
+    Args:
+      is_own: whether this cluster has made a backup.
+      is_cut_off: whether a backup may have come from a machine that had lost both the cluster and the app.
+    """
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        wanted: Wanted,
+        *,
+        is_own: Callable[[Found], bool],
+        now_ms: int,
+        is_cut_off: Callable[[Found], bool] = lambda _: False,
+    ) -> None:
         self._catalog, self._wanted, self._now_ms = catalog, wanted, now_ms
         self.unreadable: dict[Stored, FormationError] = {}
         """The newest record of each machine at each target, where that cannot be read."""
@@ -141,7 +155,9 @@ class Selection:
                 self._series[stored.source, stored.name.writer].append(stored)
         lasts = [self._last(series) for series in self._series.values()]
         self._lasts = sorted((each for each in lasts if each is not None), key=self._recency, reverse=True)
-        self._own_writers = {each.writer for each in self._lasts if is_own(each)}
+        own = [each for each in self._lasts if is_own(each)]
+        # Backups need no quorum, so a machine that is cut off goes on saving its old disks, which would pass for the newest.
+        self._own_writers = {each.writer for each in list(dropwhile(is_cut_off, own)) or own}
 
     def choose(self) -> Choice | None:
         """Return the best backup, if any can be read. Raises `NotFoundError` if the wanted machine has none."""

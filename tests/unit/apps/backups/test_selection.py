@@ -119,3 +119,16 @@ def test_two_lost_volumes_with_one_origin_are_two_losses():
     catalog = Catalog(records, records.get, OWNER, app_origins=dict.fromkeys(names, "./data"))
     choice = Selection(catalog, Wanted(), is_own=lambda _: True, now_ms=1000 * HOUR_MS).choose()
     assert sum("lacks volume ./data" in each for each in (*choice.questions, *choice.notes)) == 2
+
+
+@pytest.mark.parametrize(("cut_off", "hour"), [((), 3), ((3,), 2), ((2,), 3), ((2, 3), 3)])
+def test_a_machine_that_is_cut_off_gives_way_only_to_another_of_the_cluster(cut_off, hour):
+    records = dict([backup(2, at="usb"), backup(3, at="nas", machine="cellar")])
+    choice = Selection(
+        Catalog(records, records.get, OWNER),
+        Wanted(),
+        is_own=lambda _: True,
+        is_cut_off=lambda found: found.until_ms / HOUR_MS in cut_off,
+        now_ms=1000 * HOUR_MS,
+    ).choose()
+    assert (choice.found.until_ms / HOUR_MS, choice.is_own, bool(choice.questions)) == (hour, True, hour == 2)
