@@ -2,8 +2,11 @@
 
 import errno
 import os
+import queue
 import shutil
 import signal
+import stat
+import struct
 import subprocess
 import threading
 from contextlib import contextmanager, suppress
@@ -41,6 +44,41 @@ class Server:
 
     def abort(self):
         self.process.kill()
+
+
+class LinkServer:
+    """Serves a directory with symbolic links, which rclone does not. It knows just enough of SFTP version 3 for that."""
+
+    INIT, VERSION, LSTAT, STAT, READLINK, STATUS, NAME, ATTRIBUTES = 1, 2, 7, 17, 19, 101, 104, 105
+    HAS_PERMISSIONS, NO_SUCH_FILE = 4, 2
+
+    def __init__(self, links):
+        self._links, self._responses = links, queue.SimpleQueue()
+
+    def write(self, data):
+        while data:
+            end = 4 + int.from_bytes(data[:4], "big")
+            response, data = self._respond(data[4], data[5:9], os.path.normpath(data[13:end].decode())), data[end:]
+            self._responses.put(struct.pack(">I", len(response)) + response)
+        return True
+
+    def _respond(self, kind, request_id, path):
+        if kind == self.INIT:
+            return struct.pack(">BI", self.VERSION, 3)
+        if kind in (self.LSTAT, self.STAT):
+            mode = stat.S_IFLNK if path in self._links else stat.S_IFDIR
+            return struct.pack(">B4sII", self.ATTRIBUTES, request_id, self.HAS_PERMISSIONS, mode | 0o755)
+        if kind == self.READLINK:
+            target = os.fsencode(self._links[path])
+            return struct.pack(">B4sII", self.NAME, request_id, 1, len(target)) + target + bytes(8)
+        return struct.pack(">B4sIII", self.STATUS, request_id, self.NO_SUCH_FILE, 0, 0)
+
+    def frames(self):
+        while data := self._responses.get():
+            yield Frame(Kind.DATA, data)
+
+    def abort(self):
+        self._responses.put(b"")
 
 
 @pytest.fixture
@@ -123,3 +161,12 @@ def test_a_mount_that_nobody_uses_is_not_silent(server, point, monkeypatch):
         assert (point / "large").read_bytes() == data
 
     serve(server, point, use)
+
+
+@pytest.mark.xfail(reason="sshfs either rejects each link with `..`, or lets any link lead to the host", raises=AssertionError)
+def test_a_link_works_within_the_volume_and_does_not_lead_to_the_host(point, tmp_path):
+    links, works = {"/plain": "archive", "/live/inside": "../archive", "/outside": tmp_path}, {}
+    serve(LinkServer(links), point, lambda: works.update({name: os.path.isdir(f"{point}{name}") for name in links}))
+    if not works["/plain"]:
+        pytest.fail("no link works at all")
+    assert (works["/live/inside"], works["/outside"]) == (True, False)
