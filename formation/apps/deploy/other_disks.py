@@ -20,7 +20,7 @@ from formation.apps.engine.session import AppSession
 from formation.compose.mapping.host_paths import resolved
 from formation.core.app import MountKind
 from formation.core.errors import NotFoundError
-from formation.core.files.space import mount_of, mount_points_from, read_mounts
+from formation.core.files.mounts import mount_of, mount_points_from, read_mounts
 from formation.core.units import format_names
 
 _NAMED_COUNT_MAX = 3

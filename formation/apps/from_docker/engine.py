@@ -17,7 +17,7 @@ import msgspec
 
 from formation.apps.from_docker.objects import Container, Image, Inventory, Network, Volume
 from formation.core.errors import FormationError, HostError
-from formation.core.files.space import mount_points_from
+from formation.core.files.mounts import mount_points_from
 from formation.core.linux.packages import find_program
 
 T = TypeVar("T")

@@ -14,7 +14,7 @@ from formation.compose.definition import AppDefinition, ServiceDefinition
 from formation.compose.mapping.host_paths import Content, content_of, resolved
 from formation.compose.names import anonymous_volume_name
 from formation.core.app import MountKind, ServiceRelease, volume_paths
-from formation.core.files.space import mount_points_from
+from formation.core.files.mounts import mount_points_from
 from formation.core.model.workload.copied import SINGLE_FILE
 
 

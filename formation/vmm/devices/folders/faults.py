@@ -15,7 +15,7 @@ from contextlib import suppress
 import trio
 
 from formation.core.errors import FormationError
-from formation.core.files.space import read_mounts
+from formation.core.files.mounts import read_mounts
 from formation.core.model.workload.reasons import FOLDER_FAILED, FOLDERS_DIVIDED
 from formation.core.share import SHARED_FILE, ShareSpec
 from formation.pack.guest import AGENT_PROGRAM

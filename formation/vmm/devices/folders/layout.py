@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from itertools import permutations
 from pathlib import Path
 
-from formation.core.files.space import Mount, mount_of, read_mounts
+from formation.core.files.mounts import Mount, mount_of, read_mounts
 from formation.core.share import SHARED_FILE
 from formation.pack.guest import share_layout_cpio
 from formation.vmm.devices.folders.paths import path_within

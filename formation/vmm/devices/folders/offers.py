@@ -23,7 +23,7 @@ import trio
 
 from formation.core.errors import ConflictError, DeniedError, FormationError, HostError, NotFoundError, UsageError
 from formation.core.files.formats import encode_file, read_file
-from formation.core.files.space import mount_of, read_mounts
+from formation.core.files.mounts import mount_of, read_mounts
 from formation.core.linux.syscalls import OwnedFd, open_directory, open_real_path, reaching_as
 from formation.core.model.workload.container import SHARES_DIRECTORY
 from formation.core.share import ShareSpec, access_label, file_share_path, folder_share_name, is_folder, share_label

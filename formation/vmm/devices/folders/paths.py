@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import formation
-from formation.core.files.space import Mount, mount_of, read_mounts, unescaped_path
+from formation.core.files.mounts import Mount, mount_of, read_mounts, unescaped_path
 from formation.core.linux.syscalls import OwnedFd
 
 _SYSTEM = (

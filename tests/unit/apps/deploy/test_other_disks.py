@@ -13,7 +13,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.main import run_command_line
 from formation.client.backups.folders import choose_folder
 from formation.core.crypto.keys import write_key_file
-from formation.core.files import space
+from formation.core.files import mounts as mount_table
 from formation.core.share import folder_share_name
 from formation.node.http.caller import LOCAL, with_caller
 from tests.unit.apps.engine.test_deployer import user  # noqa: F401
@@ -63,7 +63,9 @@ def test_a_path_that_does_not_exist_has_the_device_of_its_parent(tmp_path):
 
 def test_the_subvolumes_of_one_file_system_have_one_device(tmp_path, monkeypatch):
     """`/proc` stands in for a subvolume, for which `stat` shows a device of its own."""
-    mounts = [space.Mount(point=Path(point), device="0:31", root=Path(root)) for point, root in (("/", "/@"), ("/proc", "/@p"))]
+    mounts = [
+        mount_table.Mount(point=Path(point), device="0:31", root=Path(root)) for point, root in (("/", "/@"), ("/proc", "/@p"))
+    ]
     monkeypatch.setattr(other_disks, "read_mounts", lambda: mounts, raising=False)
     assert other_disks.device_of(tmp_path) == other_disks.device_of(Path("/proc/a"))
 
@@ -73,7 +75,7 @@ async def test_a_disk_that_is_mounted_inside_the_directory_gets_the_offer(user, 
     async with user() as me:
         await prepare(me, monkeypatch)
         films = me.directory / "data/films"
-        monkeypatch.setattr(space, "read_mounts", lambda: [space.Mount(point=films, device="0:2", root=Path("/"))])
+        monkeypatch.setattr(mount_table, "read_mounts", lambda: [mount_table.Mount(point=films, device="0:2", root=Path("/"))])
         monkeypatch.setattr(other_disks, "device_of", lambda path: 2 if path == films else 1)
         plan = await me.call(me.apps.plan, me.directory)
         assert plan.in_place.reason.startswith("./data/films is on another file system")

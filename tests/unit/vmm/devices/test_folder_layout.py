@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from formation.core.files.space import Mount
+from formation.core.files.mounts import Mount
 from formation.vmm.devices.folders.layout import find_divided, plan_layout
 from formation.vmm.hypervisor.hardware import Owners, Share
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from formation.core.errors import FormationError, UsageError
-from formation.core.files.space import Mount
+from formation.core.files.mounts import Mount
 from formation.core.share import ShareSpec, check_shares, file_share_path, folder_share_name, lacking_share
 from formation.vmm.devices.folders.events import Request, Watches
 from formation.vmm.devices.folders.offers import FolderMissingError, FolderOffers, Offer

@@ -16,7 +16,7 @@ from formation.backup.folders.restic import ERROR_LINE_COUNT_MAX, ROOT, Outcome,
 from formation.backup.folders.snapshot import UNKNOWN_BYTE, as_listed
 from formation.backup.target.record import FolderSnapshot
 from formation.core.errors import HostError
-from formation.core.files.space import read_mounts
+from formation.core.files.mounts import read_mounts
 from formation.core.linux.syscalls import OwnedFd
 from formation.core.units import MIB, format_count
 from formation.node.features.backups.folders.changes import is_empty
