@@ -28,26 +28,35 @@ _OPTIONS = "passive,dir_cache=no,auto_unmount,nosuid,nodev,fsname=formation"
 
 
 class _PacketCounter:
-    """Counts the complete packets in one direction of SFTP. Each begins with its length."""
+    """Counts the complete packets in one direction of SFTP. Each begins with its length, which the guest may have forged."""
 
     def __init__(self) -> None:
         self.count = 0
         self.size_bytes = 0
-        self._unfinished = bytearray()
+        self._length = b""
+        """As much of the present packet's length as has arrived."""
+        self._content_bytes = 0
 
     @property
     def is_in_packet(self) -> bool:
-        return bool(self._unfinished)
+        return bool(self._length)
 
     def feed(self, data: bytes) -> None:
         self.size_bytes += len(data)
-        self._unfinished += data
-        while len(self._unfinished) >= _LENGTH_SIZE_BYTES:
-            end = _LENGTH_SIZE_BYTES + int.from_bytes(self._unfinished[:_LENGTH_SIZE_BYTES], "big")
-            if len(self._unfinished) < end:
-                return
-            del self._unfinished[:end]
-            self.count += 1
+        at = 0
+        while at < len(data):
+            if missing_bytes := _LENGTH_SIZE_BYTES - len(self._length):
+                self._length += data[at : at + missing_bytes]
+                at += missing_bytes
+                if len(self._length) < _LENGTH_SIZE_BYTES:
+                    return
+                self._content_bytes = int.from_bytes(self._length, "big")
+            taken_bytes = min(self._content_bytes, len(data) - at)
+            at += taken_bytes
+            self._content_bytes -= taken_bytes
+            if not self._content_bytes:
+                self._length = b""
+                self.count += 1
 
 
 class _Watchdog:

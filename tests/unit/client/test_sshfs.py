@@ -170,3 +170,12 @@ def test_a_link_works_within_the_volume_and_does_not_lead_to_the_host(point, tmp
     if not works["/plain"]:
         pytest.fail("no link works at all")
     assert (works["/live/inside"], works["/outside"]) == (True, False)
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 3, 4, 7, 100])
+def test_packets_are_counted_however_they_are_cut(piece_bytes):
+    counter = sshfs._PacketCounter()
+    stream = b"".join(size.to_bytes(4, "big") + bytes(size) for size in (5, 0, 9)) + b"\xff" * 20
+    for at in range(0, len(stream), piece_bytes):
+        counter.feed(stream[at : at + piece_bytes])
+    assert (counter.count, counter.is_in_packet) == (3, True)
