@@ -201,7 +201,8 @@ class VmObserver:
         if not may_run:
             return Goal.LAPSED
         is_running = has_process and not self.runtime(vm_id).is_asleep
-        if not (holds or is_running or has_come or self.leases.is_verified):
+        # A lease from before this process is live only by the wall clock, which may be behind after a power cut.
+        if not (is_running or has_come or self.leases.is_verified):
             return Goal.UNVERIFIED
         return self._desired_goal(record)
 

@@ -14,6 +14,7 @@ from formation.net.dns.zone import TTL_MESH_S
 from formation.pack.guest import AGENT_PROGRAM
 from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.disks.catalog import DiskCatalog
+from formation.vmm.leases import VERIFY_S_MAX
 from formation.vmm.machine.start_order import BRIEF_WAIT_S_MAX
 from tests.sim.machines import cluster
 from tests.unit.node.nodes import NO_IMAGE, USER, eventually
@@ -75,7 +76,7 @@ async def test_after_a_power_cut_vms_start_in_order_although_their_status_says_r
         sick.add(db)
 
         await nodes.boot_machines(0)
-        await trio.sleep(SOON_S)
+        await trio.sleep(VERIFY_S_MAX + SOON_S)
         shown = nodes[0].vm_views.show(nodes.record(api))
         assert (shown["phase"], shown["reason"]) == ("booting", "waiting for db to become healthy (its node is unreachable)")
 
