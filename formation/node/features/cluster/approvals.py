@@ -142,7 +142,7 @@ class Trust:
 
     admins: Collection[str]
     owners: Collection[str]
-    unreachable: frozenset[NodeId]
+    unreachable: frozenset[str]
     """The voters that it has not heard from for longer than a restart takes."""
 
     def covers(self, account_id: str, motion: Motion, state: State) -> bool:
