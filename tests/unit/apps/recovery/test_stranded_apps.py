@@ -7,6 +7,7 @@ import pytest
 from formation.apps.backups.catalog import CLUSTER
 from formation.apps.engine.arrival import DamagedDataError
 from formation.apps.engine.waiting import ServiceError
+from formation.apps.recovery.order import Outline
 from formation.apps.recovery.stranded_apps import AppRecovery
 from formation.core.errors import DecodeError, UnavailableError
 
@@ -49,6 +50,10 @@ class Home(AppRecovery):
             found=SimpleNamespace(source=None if is_copy else "usb"),
             access=SimpleNamespace(questions=self.copy_questions if is_copy else ()),
         )
+
+    def _outline(self, app):
+        """No app names those that it needs."""
+        return Outline(names=frozenset({app}), words=frozenset())
 
     def _apply_restore(self, plan):
         self.attempts.append(plan.name)
