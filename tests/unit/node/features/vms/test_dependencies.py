@@ -224,3 +224,15 @@ async def test_the_api_records_releases_and_explains_refusals(tmp_path, autojump
         assert [(each["outcome"], len(each["services"])) for each in app["releases"]] == [("applied", 40)]
         assert (await client.get("/v1/apps/shop", f"owner={USER.account_id}")).json() == app
         assert (await client.get("/v1/apps", "owner=nobody")).json() == []
+
+
+@pytest.mark.xfail(strict=True, reason="a node shows the old status while it waits for a quorum")
+async def test_right_after_a_power_cut_a_vm_without_a_process_is_not_shown_as_running(tmp_path, autojump_clock, sick):
+    async with cluster(tmp_path, voters=3) as nodes:
+        await run(nodes, "db", on=2, health=CHECK)
+        api = await run(nodes, "api", healthy("db"), on=0)
+        await nodes.cut_power(0, 1, 2)
+        await nodes.boot_machines(0)
+        await trio.sleep(SOON_S)
+        shown = nodes[0].vm_views.show(nodes.record(api))
+    assert shown["phase"] != "running"
