@@ -259,6 +259,10 @@ class ShownAccess(TypedDict):
     node_id: str
     is_local: bool
     """The caller is a user of the node's own machine."""
+    is_root: NotRequired[bool]
+    """It is root there, and so may let apps run on the host."""
+    private_paths: NotRequired[list[str]]
+    """For root, the node's keys, socket and data."""
     mesh_range: str
     """The IPv4 range from which services connect to each other; empty if the cluster has none yet."""
     nodes: list[NodeAccess]

@@ -170,6 +170,27 @@ class ContainerOptionsJson(TypedDict):
     search_domains: NotRequired[list[str]]
 
 
+class HostDeviceJson(TypedDict):
+    source: str
+    path: str
+    access: NotRequired[str]
+    is_optional: NotRequired[bool]
+
+
+class HostMountJson(TypedDict):
+    source: str
+    path: str
+
+
+class OnHostJson(TypedDict):
+    devices: NotRequired[list[HostDeviceJson]]
+    mounts: NotRequired[list[HostMountJson]]
+    device_rules: NotRequired[list[str]]
+    cdi_devices: NotRequired[list[str]]
+    shares_pids: NotRequired[bool]
+    shares_network: NotRequired[bool]
+
+
 class GuestOptionsJson(TypedDict):
     hostname: NotRequired[str]
     extra_hosts: NotRequired[list[tuple[str, str]]]
@@ -187,6 +208,7 @@ class GuestOptionsJson(TypedDict):
     ulimits: NotRequired[list[tuple[str, int, int]]]
     container: NotRequired[ContainerOptionsJson]
     is_offline: NotRequired[bool]
+    on_host: NotRequired[OnHostJson]
 
 
 class JobSpecJson(TypedDict):

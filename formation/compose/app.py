@@ -31,11 +31,13 @@ def load_app(
     environ: Mapping[str, str],
     is_confined: bool = False,
     confinement: Confinement | None = None,
+    may_use_host: bool = False,
 ) -> AppDefinition:
     """Read Compose files and map them to VMs. The arguments are those of `load_project`.
 
     Args:
       is_confined: the confinement is to `directory`.
+      may_use_host: if the app can run only on the host's kernel, map it for that, with `vm_errors`.
 
     Raises:
       ComposeError: the files are invalid, or the app cannot be deployed.
@@ -85,7 +87,21 @@ def load_app(
             inputs=inputs,
         )
 
-    return mapped(History())
+    try:
+        return mapped(History())
+    except ComposeError as exc:
+        if not (may_use_host and any(each.omission for each in exc.findings)):
+            raise
+        with suppress(ComposeError):
+            return replace(mapped(History(is_on_host=True)), vm_errors=exc.findings)
+        raise
+
+
+def mapped_for(app: AppDefinition, *, is_on_host: bool) -> AppDefinition:
+    """Return an app that has just been loaded, for the host's kernel or for a VM. Raises `ComposeError`."""
+    if app.with_history is None or app.is_on_host == is_on_host:
+        return app
+    return app.with_history(History(is_on_host=is_on_host))
 
 
 def _docker_volumes(project: Project) -> dict[str, str]:

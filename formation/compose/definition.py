@@ -42,6 +42,11 @@ class Omission:
     name: str
     """A mount point, a device or a key."""
 
+    @property
+    def is_device(self) -> bool:
+        """Whether the service would have it on the host."""
+        return self.name.startswith("/dev/")
+
 
 @dataclass(frozen=True, slots=True)
 class Finding:
@@ -289,11 +294,20 @@ class AppDefinition:
     updates: UpdatePolicy | Literal["off"] | None = None
     """None: the files do not mention unattended updates."""
     inputs: ProjectInputs | None = field(default=None, repr=False, compare=False)
+    wants_host: bool | None = None
+    """Whether the caller has chosen the host's kernel or a VM; None: a deployed app stays where it is."""
+    vm_errors: tuple[Finding, ...] = ()
+    """Why it can run only on the host."""
+
+    @property
+    def is_on_host(self) -> bool:
+        """Whether it is mapped for the host's kernel."""
+        return self.app_vm is not None and "guest" in self.app_vm.fields
 
     @property
     def access(self) -> tuple[AccessRequest, ...]:
         """What its services ask for."""
-        return tuple(request for service in self.services for request in service.access)
+        return tuple(request for service in filter(None, (self.app_vm, *self.services)) for request in service.access)
 
     def without(self, names: Collection[str]) -> AppDefinition:
         """Return the app with these services left as they are."""

@@ -37,6 +37,8 @@ class History:
     former_vms: frozenset[str] = frozenset()
     """The services that have been root in VMs of their own, and may rely on that."""
     is_down: bool = False
+    is_on_host: bool = False
+    """Its app VM should run on the host's kernel."""
     nodes_without_app_vms: tuple[str, ...] = ()
     obstacles: Mapping[str, str] = field(default_factory=dict)
     """Why a service cannot be a container, where only its image or the cluster shows that."""

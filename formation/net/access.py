@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Set
+from collections.abc import Callable, Collection, Mapping, Set
 
 import trio
 
@@ -28,6 +28,8 @@ class AllowedAccess:
         """The apps whose permissions were first confirmed on this node."""
         self.unusable: Set[str] = frozenset()
         """The permissions that had an obstacle at the last check."""
+        self.owner_nodes: Callable[[str], Collection[str]] = lambda _: ()
+        """Returns the ids of the nodes that an account owns."""
         self.changed = trio.Event()
         """Set, and replaced, at each change. Take it before you read the permissions, and then wait for it."""
 
@@ -60,7 +62,13 @@ class AllowedAccess:
         """Return the uid with whose rights a device must be opened; None if it is not allowed."""
         return self.of(record).get(path)
 
+    def on_host(self, record: VmRecord) -> Set[str]:
+        """Return what counts on the host's kernel: what root has allowed an owner's app, or a clone's original."""
+        app = record.spec.clone_of or record.spec.app_name
+        allowed = self.by_app.get((record.owner, app), {}) if record.owner in self.owners else {}
+        return {permission for permission, uid in allowed.items() if uid == 0}
+
     def command(self, record: VmRecord, *permissions: str) -> str:
         """Return the command that gives a VM's app these permissions when it is run on this node."""
-        app = record.spec.app.app if record.spec.app else "APP"
+        app = record.spec.app_name or "APP"
         return allow_command(app, permissions, account="" if record.owner in self.owners else record.owner)

@@ -219,6 +219,18 @@ class MeshService:
             ipv4_prefix="" if ipv4 is None else str(self.ipv4_range()),
         )
 
+    async def plug(self, vm_id: str, namespace: Path | None) -> None:
+        """Put an attached VM's interface into the network namespace of an app on the host; None: make it a tap again.
+
+        Raises:
+          HostError: the kernel rejected a change.
+        """
+        if self._fabric is not None and vm_id in self._attached:
+            async with self._lock:
+                with _host_errors():
+                    await self._fabric.plug(tap_of(vm_id), namespace, mac=mac_of(vm_id, device=1))
+                    await self._make_as_wanted(self._fabric)
+
     def detach_nowait(self, vm_id: str) -> None:
         """Schedule the removal of a VM's interface. Idempotent."""
         if vm_id in self._attached:

@@ -351,6 +351,11 @@ class NetService:
         if self.forwarder is not None:
             self.forwarder.adjust()
 
+    async def plug(self, vm_id: str, namespace: Path | None) -> None:
+        """See `MeshService.plug`."""
+        if self._mesh is not None:
+            await self._mesh.plug(vm_id, namespace)
+
     async def detach_nic(self, vm_id: str) -> None:
         """Release a VM's ports and mesh interface. Idempotent.
 

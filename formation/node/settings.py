@@ -11,7 +11,7 @@ from ipaddress import IPv4Network, ip_address, ip_network
 from pathlib import Path
 from typing import Any, Literal
 
-from formation.core.config import DETECTED_ADDRESSES, Value, check_socket_path
+from formation.core.config import DETECTED_ADDRESSES, Value, check_socket_path, config_path
 from formation.core.errors import HostError, UsageError
 from formation.core.ids import AccountId, NodeId, check_label, host_label, public_key_of_account, public_key_of_node
 from formation.core.linux.architecture import NATIVE, Architecture, find_architecture
@@ -373,6 +373,13 @@ def offered_capacity(settings: NodeSettings, *, stored_bytes: int = 0) -> Resour
         memory_mib=settings.memory_mib or memory_mib - reserve_mib,
         disk_gib=settings.disk_gib or disk_gib,
     )
+
+
+def private_paths(settings: NodeSettings) -> tuple[Path, ...]:
+    """Return the node's own files and directories."""
+    config = config_path(os.environ, is_root=os.geteuid() == 0)
+    files = (config, config.with_name("account.key"), settings.manifest, settings.network_key, settings.api_certificate)
+    return (settings.data_dir, settings.cache_dir, settings.api_socket, *filter(None, files))
 
 
 def _absolute(value: object) -> Path:

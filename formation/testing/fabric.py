@@ -66,6 +66,9 @@ class FakeFabric:
             else:
                 self._seen = _after(self._seen, change)
 
+    async def plug(self, tap: str, namespace: Path | None, *, mac: str) -> None:
+        """Implements `Fabric`. A veth pair behaves like the tap."""
+
     async def remove(self) -> None:
         """Implements `Fabric`."""
         self._seen, self._wireguard = ObservedMesh(), FakeWireGuard()

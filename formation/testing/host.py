@@ -73,6 +73,8 @@ class FakeHost:
     """Of the host's file system."""
     processor: str = ""
     """The CPU model. A running guest can continue only on the same one."""
+    why_not_on_host: str = "it is simulated"
+    """Empty: it can run apps on its kernel."""
 
     def disk_space(self, vm_id: str, name: str) -> DiskSpace:
         """Measure a disk."""
@@ -120,6 +122,7 @@ class FakeVm:
         stored = world.container_files.setdefault(self.vm_id, set()) if request.is_app_vm else set()
         self.containers = FakeContainers(self, stored)
         self.forwards: set[Forward] = set()
+        self.host_paths: dict[str, Path] = {}
         self.stop_timeout_s = request.stop_timeout_s
         self._world = world
         self._clock = clock
@@ -246,6 +249,12 @@ class FakeVm:
         """See `BootedVm`."""
         await self._check()
         self.forwards.discard(forward)
+
+    async def show_host_path(self, name: str, path: Path) -> None:
+        """See `BootedVm`."""
+        await self._check()
+        assert self.request.on_host is not None
+        self.host_paths[name] = path
 
     async def use(self) -> HostUsage:
         """See `BootedVm`."""

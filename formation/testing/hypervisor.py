@@ -28,6 +28,7 @@ from formation.supervision import TaskStatus
 from formation.testing.host import MEMORY_CHANNEL, FakeHost, FakeSnapshot, FakeVm
 from formation.vmm.hypervisor.capture import Capture, UnchangedDisk, make_token, marks_of
 from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskSpace, Feature, NeedData
+from formation.vmm.hypervisor.host_kernel.driver import CAPABILITIES as HOST_CAPABILITIES
 from formation.vmm.hypervisor.interface import (
     BootRequest,
     Capabilities,
@@ -211,7 +212,12 @@ class FakeHypervisor:
 
     def make_vm(self, request: BootRequest) -> FakeVm:
         """Create the process for a boot, a wake or an incoming migration."""
-        return FakeVm(self.world, request, self._clock, self.capabilities)
+        return FakeVm(self.world, request, self._clock, self.capabilities if request.on_host is None else HOST_CAPABILITIES)
+
+    async def why_not_on_host(self) -> str:
+        """See `Hypervisor`."""
+        await trio.lowlevel.checkpoint()
+        return self.world.why_not_on_host
 
     def serve_agent_soon(self, vm: FakeVm) -> None:
         """Connect to the agent of a newly started or adopted VM."""
@@ -412,7 +418,7 @@ class FakeHypervisor:
         self.world.data[vm_id] = list(dict.fromkeys((*self.world.data.get(vm_id, ()), *data)))
         source.unlink()
 
-    async def find_damage(self, vm_id: str, name: str, *, replays: bool) -> str:
+    async def find_damage(self, vm_id: str, name: str, *, replays: bool, is_thorough: bool = False) -> str:
         """See `Hypervisor`. Tests damage a VM's volumes by adding `REPAIRABLE` or `UNREPAIRABLE` to its data."""
         data = () if name == ROOT_DISK else self.world.data.get(vm_id, ())
         return next((damage for damage in (UNREPAIRABLE, REPAIRABLE) if damage in data), "")

@@ -298,6 +298,8 @@ def main() -> None:
         select.select([pidfd], [], [], EXIT_GRACE_S)
     # The child has not been reaped, so its pid is not reused. The signal does not change the status of an exited child.
     os.kill(child, signal.SIGKILL)
+    if sandbox is not None:
+        sandbox.end_rest(pidfd)
     _, status = os.waitpid(child, 0)
     if sandbox is not None:
         sandbox.drop()
@@ -312,7 +314,12 @@ def _sandbox(options: list[str]) -> "Sandbox":
     """Parse and prepare the sandbox. Its modules are imported only here."""
     from formation.vmm.sandbox.confine import Sandbox
 
-    sandbox = Sandbox.parse(options)
+    kind = Sandbox
+    if options[0].startswith("runtime="):
+        from formation.vmm.sandbox.host_machine import HostSandbox
+
+        kind = HostSandbox
+    sandbox = kind.parse(options)
     sandbox.prepare(_apply_limits)
     return sandbox
 

@@ -10,7 +10,7 @@ from formation.client.intents import network_id_of, sign_permit
 from formation.client.keystore import Signer
 from formation.client.node import Client
 from formation.core.errors import ConflictError, DeniedError, NotFoundError
-from formation.core.model.workload.host.access import ACCESS_VERB, allow_command, is_device, parse_permission
+from formation.core.model.workload.host.access import ACCESS_VERB, allow_command, is_for_host, is_local, parse_permission
 from formation.releases import Capability
 
 
@@ -66,6 +66,7 @@ def connected_node(shown: ShownAccess) -> NodeAccess:
 
 def how_to_allow(node: NodeAccess, app: str, permissions: Collection[str], *, owner: str) -> str:
     """Return a hint with the command that allows permissions on a node."""
-    if node["is_owned"] and not any(map(is_device, permissions)):
+    if node["is_owned"] and not any(map(is_local, permissions)):
         return f"allow it with: {allow_command(app, permissions)}"
-    return f"allow it on the machine {node['name']} with: {allow_command(app, permissions, account=owner)}"
+    sudo = "sudo " if any(map(is_for_host, permissions)) else ""
+    return f"allow it on the machine {node['name']} with: {sudo}{allow_command(app, permissions, account=owner)}"

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
+from pathlib import Path
 
 from formation.api.apps import NodeAccess, ShownAccess
 from formation.apps.access.permissions import change_access, connected_node, get_access, how_to_allow
@@ -14,7 +16,17 @@ from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Problem
 from formation.compose.definition import AccessRequest
 from formation.core.app import ServiceRelease
-from formation.core.model.workload.host.access import LAN, PERMISSION_COUNT_MAX, describe_permission, is_covered, is_device
+from formation.core.model.workload.host.access import (
+    HOST_KERNEL,
+    LAN,
+    PERMISSION_COUNT_MAX,
+    READ_PREFIX,
+    describe_permission,
+    is_covered,
+    is_device,
+    is_for_host,
+    is_local,
+)
 from formation.core.spec.access import required_access
 from formation.releases import Capability
 
@@ -89,6 +101,7 @@ def plan_access(
     may_grant: bool = True,
     declines_optional: bool = False,
     is_other_project: bool = False,
+    may_grant_host: bool = True,
 ) -> AccessPlan:
     """Compare an app's needs with what the nodes in `placement` allow, or else the connected one. Nothing is changed."""
     if not (needs or is_other_project):
@@ -101,8 +114,10 @@ def plan_access(
     unique: dict[str, Need] = {}
     for need in (*sorted(needs, key=lambda need: not need.is_required), *planner.inherited):
         unique.setdefault(need.permission, need)
+    is_on_host = HOST_KERNEL in unique
     for need in unique.values():
-        planner.decide(need, may_grant=may_grant and (need.is_required or not declines_optional))
+        is_barred = not may_grant_host and (is_for_host(need.permission) or (is_on_host and is_local(need.permission)))
+        planner.decide(need, may_grant=may_grant and not is_barred and (need.is_required or not declines_optional))
     return planner.finish()
 
 
@@ -131,7 +146,8 @@ class _Planner:
             return
         self._why_unknown = "; ".join(f"{name} cannot tell, because {why}" for name, why in shown["unknown"].items())
         self._here = connected_node(shown)
-        self._is_local = shown["is_local"]
+        self._is_local, self._is_root = shown["is_local"], shown.get("is_root", False)
+        self._private_paths = shown.get("private_paths", [])
         possible = [each for each in shown["nodes"] if each["node_id"] in (node_ids or [shown["node_id"]])]
         self._hosts = [each for each in possible if each["has_app"]] or possible
         allowed = self._here["allowed"]
@@ -145,6 +161,8 @@ class _Planner:
         plan, permission = self._plan, need.permission
         subject = f"{self._session.name} cannot {describe_permission(permission)}"
         able = [each for each in self._hosts if permission not in each["obstacles"]]
+        if is_for_host(permission) and self._plan.problems:
+            return
         is_denied = not need.is_required and any(is_covered(permission, each["denied"]) for each in able)
         plan.actions[need] = "lack"
         if not self._hosts:
@@ -169,8 +187,10 @@ class _Planner:
     def finish(self) -> AccessPlan:
         plan, name = self._plan, self._session.name
         if granted := [need.permission for need in plan.granted]:
-            is_shared = self._here["is_owned"] and not all(map(is_device, granted))
+            is_shared = self._here["is_owned"] and not all(map(is_local, granted))
             plan.questions = (f"on {'your nodes' if is_shared else self._here['name']}, this lets {name} {_listed(granted)}",)
+            if exposing := exposing_paths(granted, self._private_paths):
+                plan.questions += (f"through {exposing[0]}, it can reach the node's keys or socket, and so all of your apps",)
         if self._lacking:
             node = self._here if self._here in self._hosts else self._hosts[0]
             plan.warnings.append(f"{name} may not {_listed(self._lacking, 'or')}; {self._hint(node, self._lacking)}")
@@ -188,11 +208,26 @@ class _Planner:
         return len(self._plan.granted) + (0 if self._plan.is_reset else len(self._here["allowed"])) < PERMISSION_COUNT_MAX
 
     def _can_grant(self, permission: str, node: NodeAccess) -> bool:
-        is_shared = self._here["is_owned"] and node["is_owned"] and not is_device(permission)
-        return is_shared or (self._is_local and node is self._here)
+        is_shared = self._here["is_owned"] and node["is_owned"] and not is_local(permission)
+        is_entitled = self._is_root if is_for_host(permission) else self._is_local
+        return is_shared or (is_entitled and node is self._here)
 
     def _hint(self, node: NodeAccess, permissions: Collection[str]) -> str:
         return how_to_allow(node, self._session.name, permissions, owner=self._session.owner)
+
+
+def exposing_paths(permissions: Iterable[str], private_paths: Iterable[str]) -> list[str]:
+    """Return the paths among permissions that overlap the node's own on this machine. A disk may have those too."""
+    private = [Path(os.path.realpath(each)) for each in private_paths]
+    exposing = []
+    for path in (each.removeprefix(READ_PREFIX) for each in permissions):
+        real = Path(os.path.realpath(path))
+        is_overlapping = path.startswith("/") and any(
+            each.is_relative_to(real) or real.is_relative_to(each) for each in private
+        )
+        if is_overlapping or path == "/dev" or (is_device(path) and real.is_block_device()):
+            exposing.append(path)
+    return exposing
 
 
 def _listed(permissions: Iterable[str], conjunction: str = "and") -> str:

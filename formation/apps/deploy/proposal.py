@@ -60,6 +60,15 @@ class InPlaceOffer:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class HostOffer:
+    """An alternative to a plan, in which the app runs on the host's kernel."""
+
+    find_reason: Callable[[], str]
+    """Asks the node. The result is empty if the host is no better, or cannot be had."""
+    plan: Callable[[], AppPlan]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class AppPlan:
     """What `Apps.apply` would do. `as_dict` gives the details."""
 
@@ -84,6 +93,8 @@ class AppPlan:
     docker_move: DockerMove | None = field(default=None, repr=False, compare=False)
     in_place: InPlaceOffer | None = field(default=None, repr=False, compare=False)
     """The CLI offers it only on a terminal, and `yes` does not choose it."""
+    on_host: HostOffer | None = field(default=None, repr=False, compare=False)
+    """The same applies to this one."""
     is_rehearsed: bool = field(default=False, repr=False, compare=False)
     """It has passed a rehearsal, so it deploys exactly these images and is not revised."""
 

@@ -102,6 +102,7 @@ def _plan_permissions(session: AppSession, draft: Draft, identity: _Identity) ->
         draft.placement,
         declines_optional=request.declines_access,
         is_other_project=identity.is_other_project and not request.is_files_only,
+        may_grant_host=draft.app.inputs is None or draft.app.inputs.confinement is None,
     )
 
 

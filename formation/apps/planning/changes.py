@@ -164,6 +164,8 @@ def _describe(name: str, has: VmSpec, wanted: VmSpec) -> str:
             return f"{'architectures' if _keeps_images(has, wanted) else 'image for'} {before} -> {after}"
         case "secrets" if wanted.guest and wanted.guest.copied:
             return "environment, labels, secrets, configs or copied files"
+        case "guest" if wanted.is_app_vm and bool(has.on_host) != bool(wanted.on_host):
+            return "moves to the host" if wanted.on_host else "moves into a VM"
         case "guest" if has.guest and wanted.guest and _without_mounts(has.guest) == _without_mounts(wanted.guest):
             return "mounts"
         case "vcpus":

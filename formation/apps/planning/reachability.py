@@ -22,6 +22,7 @@ def unreachable_services(app: AppDefinition, services: Sequence[ServiceRelease])
     """Yield a service's name and a warning for each. The images must be known."""
     on_host_network = {service.name for service in app.services if service.publishes_exposed_ports}
     on_lan = {each.name for each in app.services if each.container and each.container.lan and each.container.lan.links}
+    on_lan |= {each.name for each in services if each.spec.on_host and each.spec.on_host.shares_network}
     # Another app, or a service that this deployment leaves out, may be the way in.
     has_way_in = app.is_selection or bool(app.external_networks or on_lan) or any(map(_is_published, services))
     for service in services:

@@ -109,11 +109,12 @@ def find_superblock_damage(fd: int) -> str:
     return "its guest found file system errors" if superblock.has_errors else ""
 
 
-def find_damage(fd: int, poll: Poll = keep_running) -> str:
+def find_damage(fd: int, poll: Poll = keep_running, *, is_thorough: bool = False) -> str:
     """Describe an image's damage; empty if none was found. Until its journal is replayed, only the superblock is checked."""
     if (damage := find_superblock_damage(fd)) or (superblock := read_superblock(fd)) is None or superblock.needs_replay:
         return damage
-    status, report = _e2fsck(fd, "-fn" if superblock.used_inode_count <= FULL_CHECK_INODE_COUNT_MAX else "-n", poll=poll)
+    is_full = is_thorough or superblock.used_inode_count <= FULL_CHECK_INODE_COUNT_MAX
+    status, report = _e2fsck(fd, "-fn" if is_full else "-n", poll=poll)
     return "e2fsck found errors" if _reports_damage(status, report) else ""
 
 
@@ -124,7 +125,7 @@ def repair(fd: int, poll: Poll = keep_running) -> bool:
     report = _NAMELESS.sub(b"", report)
     if superblock is not None and not superblock.needs_replay:
         report = _NEW_JOURNAL.sub(b"", report)
-    return status < _UNCORRECTED and b"? yes" not in _LOSSLESS.sub(b"", report) and not find_damage(fd, poll)
+    return status < _UNCORRECTED and b"? yes" not in _LOSSLESS.sub(b"", report) and not find_damage(fd, poll, is_thorough=True)
 
 
 def rebuild(fd: int, poll: Poll = keep_running) -> bool:

@@ -89,7 +89,7 @@ def apply_plan(
     """Show a plan, ask if it would lose something, apply it, and print the app's URLs."""
     can_confirm = yes or cli.is_interactive()
     if cli.is_interactive() and not yes:
-        plan = _offer_in_place(cli, plan)
+        plan = _offer_in_place(cli, _offer_host(cli, plan))
     if rehearse:
         plan = plan.for_rehearsal()
     if not can_confirm:
@@ -139,6 +139,22 @@ def apply_plan(
         if any(service.spec.volumes for service in apps_of(cli).history(done.name)[-1].services):
             print_key_warning(cli)
     return 0
+
+
+def _offer_host(cli: Cli, plan: AppPlan) -> AppPlan:
+    """Ask whether a new app runs on the host. The answer also confirms the permissions that it needs there."""
+    if plan.on_host is None or plan.observed.releases or not (reason := plan.on_host.find_reason()):
+        return plan
+    try:
+        other = plan.on_host.plan()
+        other.check(can_confirm=True)
+    except (ConflictError, UsageError):
+        return plan
+    asked = other.access.questions if other.access else ()
+    question = f"Note that {reason}.\nRun {plan.name} on the host instead? O{'; '.join(asked)[1:]}."
+    if asked and typer.confirm(printable_lines(question), err=True):
+        return replace(other.without_questions(asked), command=f"{plan.command} --on-host")
+    return plan
 
 
 def _offer_in_place(cli: Cli, plan: AppPlan) -> AppPlan:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from formation.apps.deploy.copied import prepare_copied
-from formation.cli.apps.options import accept_definition, read_definition
+from formation.cli.apps.options import accept_definition, read_definition, remap_definition
 from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Format
@@ -53,11 +53,11 @@ class _Checked:
         }
 
 
-def check(cli: Cli, options: ProjectOptions, arguments: Sequence[str], *, strict: bool) -> int:
+def check(cli: Cli, options: ProjectOptions, arguments: Sequence[str], *, strict: bool, on_host: bool | None = None) -> int:
     """Report whether an app can be deployed, or each app in some directories. Return the exit status."""
     if projects := _surveyed_projects(cli, options, arguments):
-        return _check_all(cli, options, projects, strict=strict)
-    checked = _checked(options, arguments)
+        return _check_all(cli, options, projects, strict=strict, on_host=on_host)
+    checked = _checked(options, arguments, on_host)
     if cli.format in (Format.JSON, Format.JSONL, Format.YAML):
         cli.out.record(checked.record(strict=strict), (), name="app")
         return UsageError.exit_status if checked.obstacles(strict=strict) else 0
@@ -72,7 +72,7 @@ def check(cli: Cli, options: ProjectOptions, arguments: Sequence[str], *, strict
 def override(cli: Cli, options: ProjectOptions, services: Sequence[str], *, strict: bool) -> int:
     """Write the override file that leaves out what a VM cannot have, and check the result."""
     project = options.read(load_project, profiles=options.profiles or (), services=services)
-    _, errors, warnings = read_definition(options, services)
+    _, errors, warnings = read_definition(options, services, may_use_host=False)
     omissions = list(dict.fromkeys(finding.omission for finding in (*errors, *warnings) if finding.omission))
     if not omissions:
         cli.out.remark("Nothing needs to be left out, so no file was written.")
@@ -89,8 +89,14 @@ def override(cli: Cli, options: ProjectOptions, services: Sequence[str], *, stri
     return check(cli, options, services, strict=strict)
 
 
-def _checked(options: ProjectOptions, services: Sequence[str]) -> _Checked:
-    app, errors, warnings = read_definition(options, services)
+def _checked(options: ProjectOptions, services: Sequence[str], on_host: bool | None) -> _Checked:
+    """Unless the user has chosen, check an app for the host if `up` would offer that for its devices or system paths."""
+    app, errors, warnings = read_definition(options, services, may_use_host=on_host is not False)
+    if app is not None and on_host is not False:
+        gains = on_host is None and any(each.omission and each.omission.is_device for each in warnings)
+        other = remap_definition(app, is_on_host=True) if on_host or gains else None
+        if other is not None and (on_host or other[0] is not None):
+            app, errors, warnings = other
     return _Checked(app, errors if app is None else _source_errors(app), warnings)
 
 
@@ -123,14 +129,14 @@ def _is_in_project(directory: Path, options: ProjectOptions) -> bool:
         return True
 
 
-def _check_all(cli: Cli, options: ProjectOptions, projects: Sequence[Path], *, strict: bool) -> int:
+def _check_all(cli: Cli, options: ProjectOptions, projects: Sequence[Path], *, strict: bool, on_host: bool | None) -> int:
     env_files = [path.absolute() for path in options.env_files or ()]
     rows = []
     for directory in projects:
         name = os.path.relpath(directory)
         # COMPOSE_FILE in a project's `.env` is relative to the working directory.
         with chdir(directory):
-            checked = _checked(ProjectOptions(profiles=options.profiles, env_files=env_files), ())
+            checked = _checked(ProjectOptions(profiles=options.profiles, env_files=env_files), (), on_host)
         result, details = _summary(checked, strict=strict)
         rows.append({"directory": name, "result": result, "details": details, **checked.record(strict=strict)})
     cli.out.rows(rows, _COLUMNS, name="directory")
@@ -173,7 +179,10 @@ def _print_access(cli: Cli, app: AppDefinition) -> None:
     for each in app.access:
         place, verb = f"{os.path.relpath(each.location.path)}:{each.location.line}", "needs" if each.is_required else "asks"
         cli.out.remark(f"{place}: service {each.service} {verb} to {describe_permission(each.permission)}, for {each.origin}")
-    if permissions := dict.fromkeys(each.permission for each in app.access):
+    permissions = dict.fromkeys(each.permission for each in app.access)
+    if app.is_on_host:
+        cli.out.remark("That is blocked until root confirms it in formation up. In a script: formation up --on-host --yes")
+    elif permissions:
         cli.out.remark(f"That is blocked until you confirm it in formation up, or run: {allow_command(app.name, permissions)}")
     if any(map(destination_of, permissions)):
         cli.out.remark("Addresses in the setting node.vm_reach are open to every VM, and need no permission.")

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from formation.core.errors import UsageError
+from formation.core.errors import FormationError, UsageError
 
 if TYPE_CHECKING:
     from formation.cli.apps.suggestions import ProjectOptions
     from formation.cli.framework.context import Cli
     from formation.compose.definition import AppDefinition, Finding
+
+    _Read = tuple[AppDefinition | None, Sequence[Finding], Sequence[Finding]]
 
 Files = Annotated[
     list[Path] | None,
@@ -34,24 +38,76 @@ ProjectDirectory = Annotated[
     typer.Option("--project-directory", metavar="DIR", help="Base of relative paths. Default: the first file's directory."),
 ]
 Strict = Annotated[bool, typer.Option("--strict", help="Treat warnings about the Compose file as errors.")]
+OnHostFlag = Annotated[
+    bool | None,
+    typer.Option(
+        "--on-host/--in-vm",
+        help="Run the app on the host's kernel, as Docker does, or in a VM. Default: where it runs now, and a new app in a VM.",
+        show_default=False,
+    ),
+]
 
 
 def load_definition(
-    cli: Cli, options: ProjectOptions, services: Sequence[str] | None, *, strict: bool = False
+    cli: Cli,
+    options: ProjectOptions,
+    services: Sequence[str] | None,
+    *,
+    strict: bool = False,
+    on_host: bool | None = None,
+    may_offer_host: bool = False,
 ) -> AppDefinition:
-    """Load the app and print its warnings. Raises UsageError, with every reason, if it cannot be deployed."""
-    return accept_definition(cli, *read_definition(options, services), strict=strict)
+    """Load the app and print its warnings. Raises UsageError, with every reason, if it cannot be deployed.
+
+    Args:
+      on_host: the user's choice; None: where the app runs now.
+      may_offer_host: if its files need the host, choose that. The plan then asks for the permission.
+    """
+    app, errors, warnings = read_definition(options, services)
+    if app is None:
+        return accept_definition(cli, app, errors, warnings, strict=strict)
+    is_on_host = on_host if on_host is not None else _runs_on_host(cli, app.name)
+    if app.vm_errors and on_host is None and may_offer_host and not is_on_host:
+        for finding in app.vm_errors:
+            cli.out.remark(_text(finding))
+        cli.out.remark(f"So {app.name} can run only on the host. Otherwise, leave that out: formation plan --write-override")
+        on_host = is_on_host = True
+    mapped, errors, warnings = remap_definition(app, is_on_host=is_on_host)
+    if errors and app.vm_errors:
+        errors = [replace(errors[0], hint=f"run it on the host: formation up --on-host; or, {errors[0].hint}"), *errors[1:]]
+    return replace(accept_definition(cli, mapped, errors, warnings, strict=strict), wants_host=on_host)
 
 
-def read_definition(
-    options: ProjectOptions, services: Sequence[str] | None
-) -> tuple[AppDefinition | None, Sequence[Finding], Sequence[Finding]]:
+def _runs_on_host(cli: Cli, name: str) -> bool:
+    """The plan reports a node that does not respond."""
+    from formation.apps.deploy.data.history import runs_on_host
+    from formation.apps.engine.records import get_app
+    from formation.cli.actions.lookup import own_id
+
+    with suppress(FormationError):
+        return runs_on_host(get_app(cli.client, own_id(cli), name))
+    return False
+
+
+def remap_definition(app: AppDefinition, *, is_on_host: bool) -> _Read:
+    """Like `read_definition`, for its result on the host or in a VM."""
+    from formation.compose.app import mapped_for
+    from formation.compose.load.model import ComposeError
+
+    try:
+        app = mapped_for(app, is_on_host=is_on_host)
+    except ComposeError as exc:
+        return None, exc.findings, exc.warnings
+    return app, (), app.warnings
+
+
+def read_definition(options: ProjectOptions, services: Sequence[str] | None, *, may_use_host: bool = True) -> _Read:
     """Return the app if there is one, the errors and the warnings."""
     from formation.compose.app import load_app
     from formation.compose.load.model import ComposeError
 
     try:
-        app = options.read(load_app, profiles=options.profiles or (), services=services or ())
+        app = options.read(load_app, profiles=options.profiles or (), services=services or (), may_use_host=may_use_host)
     except ComposeError as exc:
         return None, exc.findings, exc.warnings
     return app, (), app.warnings

@@ -30,7 +30,7 @@ class ProjectOptions:
     is_compose: bool = False
     """The user ran `formation compose`, whose `up` differs from `formation up`."""
 
-    def read(self, load: Callable[..., T], **more: Sequence[str]) -> T:
+    def read(self, load: Callable[..., T], **more: Sequence[str] | bool) -> T:
         """Call a function of `formation.compose` that reads the project's files."""
         return load(
             self.files or (),

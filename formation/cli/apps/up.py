@@ -19,7 +19,16 @@ from formation.cli.apps.applying import (
     preview_plan,
     rehearse_plan,
 )
-from formation.cli.apps.options import EnvFiles, Files, Profiles, ProjectDirectory, ProjectName, Strict, load_definition
+from formation.cli.apps.options import (
+    EnvFiles,
+    Files,
+    OnHostFlag,
+    Profiles,
+    ProjectDirectory,
+    ProjectName,
+    Strict,
+    load_definition,
+)
 from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.command import Yes, command, root
 from formation.cli.framework.context import Cli
@@ -83,6 +92,7 @@ def plan_app(
     remove_orphans: RemoveOrphans = False,
     prefer: Prefer = None,
     from_docker: FromDocker = False,
+    on_host: OnHostFlag = None,
 ) -> int:
     """Show what up would change.
 
@@ -94,14 +104,21 @@ def plan_app(
     if is_check or write_override:
         from formation.cli.apps.check import check, override
 
-        return (override if write_override else check)(cli, options, services or (), strict=strict)
-    app = load_definition(cli, options, services, strict=strict)
+        if write_override:
+            return override(cli, options, services or (), strict=strict)
+        return check(cli, options, services or (), strict=strict, on_host=on_host)
+    app = load_definition(cli, options, services, strict=strict, on_host=on_host, may_offer_host=cli.is_interactive())
     if not app.services:
         return _report_empty(cli, app)
-    request = _Request(services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer, from_docker)
+    request = _Request(
+        services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer, from_docker, app.wants_host
+    )
     with options.in_hints():
         preview_plan(cli, plan := request.plan(cli, app))
     cli.out.hint(f"Apply it: {options.up(*request.words())}" if plan.has_changes or plan.questions else "Nothing would change.")
+    if plan.on_host is not None and cli.out.is_for_people and (reason := plan.on_host.find_reason()):
+        command = options.up("--on-host", *request.words())
+        cli.out.hint(f"Note that {reason}. To share the host's kernel instead, as in Docker: {command}")
     return 0
 
 
@@ -114,6 +131,7 @@ def plan_app(
         "formation up --pull always          take the newest image of each tag",
         "formation up --rehearse             only if it works on a copy of the data",
         "formation up --from-docker          move the project here with its data",
+        "formation up --on-host              without a VM: for a GPU, or without KVM",
         "formation up -f prod.yaml -p shop",
     ),
     unsupported={
@@ -138,6 +156,7 @@ def deploy_app(
     remove_orphans: RemoveOrphans = False,
     prefer: Prefer = None,
     from_docker: FromDocker = False,
+    on_host: OnHostFlag = None,
     rehearse: Annotated[
         bool, typer.Option("--rehearse", help="First try the change on a sealed clone with the app's data.")
     ] = False,
@@ -155,10 +174,13 @@ def deploy_app(
     """
     timeout_s = parse_timeout_s(timeout)
     options = ProjectOptions(name=name, profiles=profiles, files=files, env_files=env_files, directory=project_directory)
-    app = load_definition(cli, options, services, strict=strict)
+    may_offer_host = cli.is_interactive() and not yes
+    app = load_definition(cli, options, services, strict=strict, on_host=on_host, may_offer_host=may_offer_host)
     if not app.services:
         return _report_empty(cli, app)
-    request = _Request(services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer, from_docker)
+    request = _Request(
+        services or (), no_deps, remove_orphans, force_recreate, build, pull, prefer, from_docker, app.wants_host
+    )
     # The nodes finish an ordinary deployment by themselves, but only this command can go back to Docker.
     with options.in_hints(), interrupted_by_termination() if from_docker else nullcontext():
         plan = replace(request.plan(cli, app), command=replace(options, name=app.name).up(*request.words()))
@@ -208,6 +230,7 @@ class _Request:
     pull: Pull | None
     prefer: Literal["local", "service"] | None
     from_docker: bool
+    on_host: bool | None
 
     def plan(self, cli: Cli, app: AppDefinition) -> AppPlan:
         if self.no_deps and self.services:
@@ -225,5 +248,5 @@ class _Request:
     def words(self) -> list[str]:
         flags = {"--no-deps": self.no_deps, "--remove-orphans": self.remove_orphans, "--force-recreate": self.force_recreate}
         flags |= {"--build": self.build, f"--pull={self.pull}": bool(self.pull), f"--prefer={self.prefer}": bool(self.prefer)}
-        flags["--from-docker"] = self.from_docker
+        flags |= {"--from-docker": self.from_docker, "--on-host": self.on_host is True, "--in-vm": self.on_host is False}
         return [*(flag for flag, is_set in flags.items() if is_set), *self.services]

@@ -107,6 +107,7 @@ class ProjectPlace:
             profiles=options.profiles,
             environ={"PWD": str(self.directory)},
             confinement=confinement,
+            may_use_host=True,
         )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -94,6 +95,7 @@ class Apps:
         profiles: Sequence[str] = (),
         env_files: Sequence[StrPath] = (),
         environ: Mapping[str, str] | None = None,
+        may_use_host: bool = False,
     ) -> AppDefinition:
         """Read an app's Compose files. No node is contacted. The result's `warnings` name the keys that have no effect.
 
@@ -102,6 +104,7 @@ class Apps:
           name: the app's name, as with `-p`.
           services: only these, and what they depend on.
           environ: the variables for interpolation; by default the process's.
+          may_use_host: accept files that need the host's kernel. `plan` decides whether the app gets it.
 
         Raises:
           ComposeError: the app cannot be deployed. Its `findings` have the files and lines.
@@ -118,6 +121,7 @@ class Apps:
             profiles=profiles,
             env_files=[Path(each).absolute() for each in env_files],
             environ=os.environ if environ is None else environ,
+            may_use_host=may_use_host,
         )
 
     def plan(
@@ -133,6 +137,7 @@ class Apps:
         stopped: Sequence[str] = (),
         files_only: Sequence[str] | None = None,
         from_docker: bool = False,
+        on_host: bool | None = None,
         **options: Any,
     ) -> AppPlan:
         """Plan a deployment. Nothing is pulled, built, uploaded or changed.
@@ -147,9 +152,11 @@ class Apps:
           stopped: these services are created or updated, but not started unless they run already.
           files_only: deliver only the edits of these services' mounted files, and keep everything else as it was deployed.
           from_docker: take the project's images and volumes from this machine's Docker, and stop it there.
+          on_host: run it on the host's kernel, which root must confirm, or in a VM; None: as before, or else in a VM.
           options: the other arguments of `load`.
         """
         from formation.apps.deploy.data.request import Request
+        from formation.apps.deploy.host_offer import with_host_offer
         from formation.apps.deploy.other_disks import with_in_place_offer
         from formation.apps.deploy.plan_files import plan_files
         from formation.compose.definition import AppDefinition
@@ -157,7 +164,8 @@ class Apps:
 
         if options and isinstance(app, AppDefinition):
             raise UsageError(f"{min(options)} has no effect on an app that is already loaded", hint="pass it to load")
-        definition = app if isinstance(app, AppDefinition) else self.load(app, **options)
+        definition = app if isinstance(app, AppDefinition) else self.load(app, **{"may_use_host": True} | options)
+        definition = definition if on_host is None else replace(definition, wants_host=on_host)
         if force_recreate is True:
             force_recreate = [file_server.NAME, *(service.name for service in definition.services)]
         request = Request(
@@ -171,14 +179,19 @@ class Apps:
         )
         session = self._session(definition.name)
 
-        def plan_with(in_place: frozenset[Path]) -> AppPlan:
+        def plan_with(app: AppDefinition, in_place: frozenset[Path]) -> AppPlan:
             if from_docker:
                 from formation.apps.from_docker.plan import plan_move
 
-                return plan_move(session, self._images, definition, replace(request, in_place=in_place))
-            return plan_files(session, self._images, definition, replace(request, in_place=in_place))
+                return plan_move(session, self._images, app, replace(request, in_place=in_place))
+            return plan_files(session, self._images, app, replace(request, in_place=in_place))
 
-        return with_in_place_offer(session, plan_with(frozenset()), plan_with)
+        def offer_in_place(app: AppDefinition) -> AppPlan:
+            return with_in_place_offer(session, plan_with(app, frozenset()), partial(plan_with, app))
+
+        return with_host_offer(
+            session, offer_in_place(definition), lambda: offer_in_place(replace(definition, wants_host=True))
+        )
 
     def plan_rollback(self, name: str, *, to: int | None = None) -> AppPlan:
         """Plan the return to a release: by default the newest that was applied and differs from the current one."""

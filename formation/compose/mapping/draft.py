@@ -18,6 +18,7 @@ from formation.core.model.images.tag import short_name
 from formation.core.model.workload.host.access import parse_permission
 from formation.core.model.workload.host.attached import NasMount, SerialDevice
 from formation.core.model.workload.host.lan import LanOptions
+from formation.core.model.workload.host.on_host import OnHost
 from formation.core.model.workload.host.relayed_ports import RelayedPorts
 from formation.core.model.workload.kernel_modules import KernelFile
 from formation.core.model.workload.private import PrivateFile
@@ -63,6 +64,9 @@ class Draft:
     """Where it mounts the host's time zone."""
     mounted_zone: str = ""
     """The zone whose file it mounts there, if it names one."""
+    is_on_host: bool = False
+    """Its app runs on the host, and it has no setting that needs a VM."""
+    host: OnHost = field(default_factory=OnHost)
     lan: LanOptions | None = None
     needs_modules: bool = False
     """Its VM needs the kernel's optional modules."""

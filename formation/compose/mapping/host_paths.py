@@ -28,6 +28,7 @@ _HOST = re.compile(
     r"|/(var/)?run/(dbus|udev|systemd|user|log|utmp|libvirt|docker|containerd|avahi-daemon)(/.*)?"
     r"|/etc/(os-release|lsb-release|shadow)|/usr/(local/)?bin/docker|/var/log/(syslog|messages|auth\.log|secure|kern\.log)"
 )
+_GUEST_DEVICES = re.compile(r"/dev/(null|zero|full|u?random|tty|ptmx|shm)")
 # All but the first are the codecs of a Raspberry Pi.
 _VIDEO_ACCELERATOR = re.compile(r"/dev/(dri(/.*)?|vchiq|vcsm(-cma)?|video1[0-2])")
 # On macOS, /etc, /tmp, /var and /home are links. A host folder's path must stay as it is on the node.
@@ -139,6 +140,11 @@ def is_system_path(path: Path) -> bool:
 def is_video_accelerator(path: str) -> bool:
     """Whether this is a device that media servers use if it exists, and otherwise replace by the CPU."""
     return _VIDEO_ACCELERATOR.fullmatch(path) is not None
+
+
+def is_guest_device(path: str) -> bool:
+    """Whether every container has this device."""
+    return _GUEST_DEVICES.fullmatch(path) is not None
 
 
 def host_dependency(source: HostPath, target: str) -> str:

@@ -39,7 +39,7 @@ def map_modules(draft: Draft, *, older_nodes: Sequence[str]) -> None:
     for rule in draft.at("device_cgroup_rules").elements:
         if _RULE_FOR_TUN_OR_FUSE.fullmatch(rule.value):
             has_rule = True
-        else:
+        elif not draft.is_on_host:
             draft.findings.no_effect("device_cgroup_rules", rule.location)
     has_capability = any(_CAPABILITY.fullmatch(node.value) for node in draft.at("cap_add").elements)
     if not (has_rule or has_capability or draft.kernel_files or draft.node.value_at("privileged")):

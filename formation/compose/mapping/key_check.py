@@ -27,13 +27,16 @@ class Findings(Report):
         """Record a key that is not needed, or whose absence a service does not notice."""
         self._harmless.setdefault(key, []).append(location)
 
-    def summarise(self) -> None:
+    def summarise(self, *, is_on_host: bool = False) -> None:
         """Add the warning about the keys without effect."""
+        if is_on_host:
+            # System paths always follow the host's mounts there.
+            self._harmless.pop("volumes.bind.propagation", None)
         if not self._harmless:
             return
         first = next(iter(self._harmless.values()))[0]
         keys = (f"{key} ({_lines(locations, first)})" for key, locations in self._harmless.items())
-        self.warn(first, f"no effect in a VM: {', '.join(keys)}")
+        self.warn(first, f"no effect {'here' if is_on_host else 'in a VM'}: {', '.join(keys)}")
 
 
 def _lines(locations: list[Location], first: Location) -> str:

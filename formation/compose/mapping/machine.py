@@ -8,7 +8,7 @@ import re
 from formation.compose.definition import Omission
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import REFERENCE_PREFIXES, Draft
-from formation.compose.mapping.host_paths import is_video_accelerator
+from formation.compose.mapping.host_paths import is_guest_device, is_video_accelerator
 from formation.compose.mapping.kernel import map_kernel_file
 from formation.compose.mapping.key_check import EXTENSION, removal_hint
 from formation.compose.mapping.storage.serial import is_serial_entry
@@ -19,12 +19,13 @@ from formation.core.spec.merged_settings import COPY_FIELDS
 from formation.core.units import MIB
 
 _RESOURCES = ("deploy", "resources")
-_GUEST_DEVICES = re.compile(r"/dev/(null|zero|full|u?random|tty|ptmx|shm)")
 _GPU_DEVICES = re.compile(r"/dev/(nvidia|kfd).*|nvidia\.com/gpu.*")
 
 
 def map_devices(draft: Draft) -> None:
     """Request GPUs, and refuse the host's other devices."""
+    if draft.is_on_host:
+        return
     requests: list[Node] = [node for node in (draft.node.get("gpus"),) if node and node.value]
     if runtime := draft.node.get("runtime"):
         if runtime.value == "nvidia":
@@ -47,7 +48,7 @@ def map_devices(draft: Draft) -> None:
             requests.append(node)
         elif is_video_accelerator(source):
             accelerators.append(node)
-        elif _GUEST_DEVICES.fullmatch(source) and node.value_at("target", default=source) == source:
+        elif is_guest_device(source) and node.value_at("target", default=source) == source:
             draft.findings.no_effect(f"the device {source}", node.location)
         else:
             draft.refuse(node, f"the device {source} is not available in a VM", Omission(draft.name, "without", source))
@@ -71,7 +72,12 @@ def map_isolation(draft: Draft) -> None:
     """Report the keys that reach out of a container."""
     for key in ("pid", "ipc"):
         node = draft.node.get(key)
-        if node is None or not node.value or node.value.startswith(REFERENCE_PREFIXES):
+        if (
+            node is None
+            or not node.value
+            or node.value.startswith(REFERENCE_PREFIXES)
+            or (key == "pid" and draft.host.shares_pids)
+        ):
             continue
         if ":" in node.value or (key, node.value) == ("pid", "host"):
             draft.refuse(

@@ -35,6 +35,7 @@ from formation.compose.mapping.network.networks import (
 from formation.compose.mapping.network.ports import check_ports_of_app, map_ports
 from formation.compose.mapping.network.reach import map_reach
 from formation.compose.mapping.omissions import apply_omissions
+from formation.compose.mapping.on_host import map_host_needs, request_host_access
 from formation.compose.mapping.platforms import map_platforms
 from formation.compose.mapping.storage.docker_api import leave_out_updaters, map_labels
 from formation.compose.mapping.storage.mounts import Storage
@@ -44,6 +45,7 @@ from formation.core.app import SERVICE_COUNT_MAX
 from formation.core.errors import UsageError
 from formation.core.model.workload.container import APP_VM_SHARE_COUNT_MAX
 from formation.core.model.workload.guest import GuestOptions, check_guest_options
+from formation.core.model.workload.host.on_host import OnHost
 from formation.core.model.workload.member import AppMember
 from formation.core.model.workload.private import PrivateConfig, check_private
 from formation.core.share import check_shares
@@ -109,7 +111,7 @@ def map_project(project: Project, history: History) -> AppDefinition:
     holders = (*services, *filter(None, [app_vm]))
     used = {volume.name: volume.size_gib for service in holders for volume in service.fields.get("volumes", ())}
     updates = map_updates(project, defaults, findings)
-    findings.summarise()
+    findings.summarise(is_on_host=history.is_on_host)
     for found in (findings.errors, findings.warnings):
         found.sort(key=lambda finding: (finding.location.path, finding.location.line))
     findings.raise_errors()
@@ -168,7 +170,11 @@ def _group(
 ) -> ServiceDefinition | None:
     """Map the mounts, and decide which VM has each service and each shared volume. Return the app VM, if there is one."""
     resolve_references(drafts)
+    for draft in drafts.values():
+        draft.is_on_host = history.is_on_host and not (draft.setting("gpus") or draft.own_setting("vm") == "own")
     storage.map_mounts(list(drafts.values()))
+    for draft in (each for each in drafts.values() if each.is_on_host):
+        map_host_needs(draft)
     shared, app_vm = find_shared(storage.uses.all), app_vm_draft(server, defaults)
     Layout(list(drafts.values()), shared, defaults.get("vm"), history).decide()
     storage.check_shares()
@@ -184,7 +190,9 @@ def _group(
     if "sleep_after" in defaults and not containers:
         message = f"the top-level {EXTENSION}.sleep_after has no effect, because the app has no app VM"
         server.findings.warn(defaults["sleep_after"].node.location, message, "move it to the services")
-    return define_app_vm(app_vm, containers) if containers or history.containers else None
+    if not (containers or history.containers):
+        return None
+    return define_app_vm(app_vm, containers, is_on_host=history.is_on_host)
 
 
 def _is_served(draft: Draft) -> bool:
@@ -233,6 +241,9 @@ def _finish(draft: Draft, drafts: Mapping[str, Draft], everyone: Mapping[str, Dr
     container = map_addressing(draft, container, list(everyone.values()))
     if container and (required := {each.permission for each in draft.access if each.is_required}):
         container = msgspec.structs.replace(container, required_access=tuple(sorted(required)))
+    if container and draft.is_on_host:
+        container = request_host_access(draft, container)
+        draft.guest |= {"on_host": draft.host} if draft.host != OnHost() else {}
     lifecycle.map_dependencies(draft, drafts)
     lifecycle.map_sleep(draft)
     guest, private = GuestOptions(**draft.guest), PrivateConfig(**draft.private, files=tuple(draft.files))
@@ -277,8 +288,9 @@ def _finish(draft: Draft, drafts: Mapping[str, Draft], everyone: Mapping[str, Dr
         may_start_first=is_stand_in_name_free
         and order != "stop-first"
         and not (container and container.fixed_addresses)
-        and draft.lan is None,
-        publishes_exposed_ports=uses_host_network(draft) and not requires_lan(draft),
+        and draft.lan is None
+        and draft.host == OnHost(),
+        publishes_exposed_ports=uses_host_network(draft) and not (requires_lan(draft) or draft.host.shares_network),
         volume_size_gib=draft.setting("volume_size", VOLUME_GIB_DEFAULT),
         has_volume_size="volume_size" in draft.settings,
         grouping=draft.grouping,

@@ -112,6 +112,8 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     @property
     def needed_release(self) -> str:
         """The oldest release that can decode this event. It is newer than `since` if a later field is set."""
+        if any(value is not msgspec.UNSET for value in self.host_fields):
+            return Capability.HOST_KERNEL.since
         if any(value is not msgspec.UNSET for value in self.container_fields):
             return Capability.APP_VMS.since
         return self.since if all(value is msgspec.UNSET for value in self.later_fields) else Capability.SIZING.since
@@ -124,6 +126,11 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     @property
     def container_fields(self) -> tuple[object, ...]:
         """The same for the fields that came with app VMs."""
+        return ()
+
+    @property
+    def host_fields(self) -> tuple[object, ...]:
+        """The same for the fields that came with apps on the host."""
         return ()
 
 

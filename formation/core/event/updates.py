@@ -33,6 +33,11 @@ class VmRedefined(VmChange, frozen=True, kw_only=True):
         return self.definition.guest.container_fields if self.definition.guest else ()
 
     @property
+    def host_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return self.definition.guest.host_fields if self.definition.guest else ()
+
+    @property
     def later_fields(self) -> tuple[object, ...]:
         """See `Event`."""
         new, guest = self.definition, self.definition.guest

@@ -144,6 +144,11 @@ class VmSubmitted(VmRequested, frozen=True, kw_only=True):
         )
 
     @property
+    def host_fields(self) -> tuple[object, ...]:
+        """See `Event`."""
+        return self.guest.host_fields if self.guest else ()
+
+    @property
     def later_fields(self) -> tuple[object, ...]:
         """See `Event`."""
         return (*super().later_fields, self.sizing, *(self.guest.later_fields if self.guest else ()))

@@ -39,6 +39,7 @@ _PACKAGES = {
     "newuidmap": _Packages("uidmap", "shadow-utils", "shadow"),
     "nft": _Packages("nftables", "nftables", "nftables"),
     "podman": _Packages("podman", "podman", "podman"),
+    "qemu-storage-daemon": _Packages("qemu-utils", "qemu-img", "qemu-img"),
     "qemu-system-aarch64": _Packages(ARM64.qemu_package, "qemu-system-aarch64", "qemu-system-aarch64"),
     "qemu-system-x86_64": _Packages(AMD64.qemu_package, "qemu-system-x86", "qemu-system-x86"),
     "rclone": _Packages("rclone", "rclone", "rclone"),
@@ -53,7 +54,10 @@ _PACKAGES = {
 }
 PROGRAMS = tuple(_PACKAGES)
 """The host programs that Formation uses."""
-_BOOKWORM_PACKAGES = {"virtiofsd": "qemu-system-common", "wireguard-go": "wireguard-go/bookworm-backports"}
+_BOOKWORM_PACKAGES = {
+    **dict.fromkeys(("qemu-storage-daemon", "virtiofsd"), "qemu-system-common"),
+    "wireguard-go": "wireguard-go/bookworm-backports",
+}
 _MACOS_HINTS = {
     **dict.fromkeys(("buildah", "docker"), "install Docker Desktop, or: brew install podman"),
     "ssh": "add /usr/bin to PATH",

@@ -12,7 +12,7 @@ from base64 import urlsafe_b64encode
 from collections.abc import Container, Iterable, Mapping
 from enum import IntFlag
 
-from formation.core.model.workload.host.access import DOCKER_API, LAN_ADDRESS, STORAGE_PREFIX, is_device
+from formation.core.model.workload.host.access import DOCKER_API, LAN_ADDRESS, STORAGE_PREFIX, is_device, is_for_host
 from formation.core.share import SHARE_LABEL_PREFIX
 from formation.core.spec.records import VmSpec
 
@@ -31,6 +31,7 @@ class Kind(IntFlag):
     LAN_ADDRESS = 8
     DOCKER_API = 16
     CONFIRMED_HERE = 32
+    HOST_KERNEL = 64
 
 
 def required_access(spec: VmSpec) -> tuple[str, ...]:
@@ -64,6 +65,8 @@ def kind_of(permission: str) -> Kind:
     """Return the flag that stands for a permission."""
     if permission.startswith(STORAGE_PREFIX):
         return Kind.STORAGE
+    if is_for_host(permission):
+        return Kind.HOST_KERNEL
     if is_device(permission):
         return Kind.DEVICE
     return {LAN_ADDRESS: Kind.LAN_ADDRESS, DOCKER_API: Kind.DOCKER_API}.get(permission, Kind.CONNECT)

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from formation.core.model.copies import CopyPolicy
 from formation.core.model.workload.container import SHARES_DIRECTORY
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
+from formation.core.model.workload.host.on_host import OnHost
 from formation.core.model.workload.sizing import MILLIS_PER_CPU, Sizing
 from formation.core.share import NODE_ID_LABEL
 from formation.core.spec.containers import mounted_volumes
@@ -40,6 +41,9 @@ def with_containers(app_vm: VmSpec, containers: Sequence[VmSpec], disks: Mapping
     tied = {key: value for spec in containers for key, value in spec.require.items() if key == NODE_ID_LABEL}
     # Two runs of a job must not overlap, nor two writers to a NAS.
     must_stop = app_vm.failover_s and any((spec.job and spec.job.schedule) or spec.nas_mounts for spec in containers)
+    if app_vm.guest and app_vm.on_host:
+        shares_pids = any(spec.on_host and spec.on_host.shares_pids for spec in containers)
+        app_vm = replace(app_vm, guest=replace(app_vm.guest, on_host=OnHost(shares_pids=shares_pids)), sleep_after_s=0)
     return replace(
         _sized(app_vm, [replica for spec in containers for replica in replicas_of(spec)]),
         volumes=volumes,

@@ -21,6 +21,7 @@ from formation.core.model.workload.host.attached import (
     SerialDevice,
 )
 from formation.core.model.workload.host.lan import LanStatus
+from formation.core.model.workload.host.on_host import OnHost
 from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.member import AppMember, Dependency
 from formation.core.model.workload.runs import JobStatus
@@ -446,9 +447,14 @@ class VmSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return self.guest.container.serial_devices if self.guest and self.guest.container else ()
 
     @property
+    def on_host(self) -> OnHost | None:
+        """Set for an app VM that should run on its host's kernel, and for a container that needs more of that host."""
+        return (self.guest.on_host or None) if self.guest else None
+
+    @property
     def has_attachments(self) -> bool:
-        """Whether it has either. Its VM then stays awake, because it would lose its locks or its input."""
-        return bool(self.nas_mounts or self.serial_devices)
+        """Whether a container has any of these three. Its VM then stays awake, because it would lose its locks or its input."""
+        return bool(self.nas_mounts or self.serial_devices or (self.runs_in and self.on_host))
 
     @property
     def outside_paths(self) -> tuple[str, ...]:

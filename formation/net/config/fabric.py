@@ -56,6 +56,15 @@ class Fabric(Protocol):
           HostError: a change failed; the earlier ones remain applied.
         """
 
+    async def plug(self, tap: str, namespace: Path | None, *, mac: str) -> None:
+        """Replace a tap by a veth pair whose other end is `eth1` in a namespace. None removes such a pair.
+
+        Its routes are lost, so the caller then reconciles.
+
+        Raises:
+          HostError: the kernel rejected a change.
+        """
+
     async def remove(self) -> None:
         """Remove everything. Idempotent.
 

@@ -56,6 +56,9 @@ from formation.net.wireguard.userspace import WireGuardGo, find_program
 
 LOOPBACK_INDEX = 1
 """The same in every network namespace."""
+# Unlike a tap, a veth drops what exceeds its MTU, such as the LAN's frames. The containers' routes have the mesh's limit.
+_PAIR_MTU = 1500
+_GUEST_INTERFACE = "eth1"
 _FIXED_ADDRESSES = (IPv4Address("127.0.0.1"), NAME_SERVER_IPV4)
 # Forward packets, and ignore router advertisements, redirects and source routes. A new namespace inherits the host's IPv4
 # settings, so none can be left at its default. The DNS server may bind before its addresses are assigned.
@@ -267,11 +270,28 @@ class HostFabric:
     async def _make_tap(self, inside: Netlink, tap: str) -> None:
         with open_tap(self.namespace, tap, stays=True):
             pass
+        await self._raise_tap(inside, tap, mtu=MTU)
+
+    async def plug(self, tap: str, namespace: Path | None, *, mac: str) -> None:
+        """Implements `Fabric`."""
+        with Netlink(self.namespace) as inside:
+            if namespace is None:
+                # The kernel removes a pair only some time after its app has ended.
+                if (link := await inside.link(tap)) is not None and link.mtu == _PAIR_MTU:
+                    await inside.remove_link(tap)
+                return
+            await inside.remove_link(tap)
+            await inside.add_pair(tap, peer=_GUEST_INTERFACE, namespace=namespace)
+            with Netlink(namespace) as guest:
+                await guest.set_mac((await _find(guest, _GUEST_INTERFACE)).index, bytes.fromhex(mac.replace(":", "")))
+            await self._raise_tap(inside, tap, mtu=_PAIR_MTU)
+
+    async def _raise_tap(self, inside: Netlink, tap: str, *, mtu: int) -> None:
         link = await _find(inside, tap)
         await inside.set_mac(link.index, GATEWAY_MAC)
         await self._configure_tap(inside, link)
         # Bring the tap up last, because `observe` counts only taps that are up.
-        await inside.raise_link(link.index, mtu=MTU)
+        await inside.raise_link(link.index, mtu=mtu)
 
     async def _configure_tap(self, inside: Netlink, tap: Link) -> None:
         for name, value in _TAP_SETTINGS.items():

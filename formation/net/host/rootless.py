@@ -64,6 +64,10 @@ class RootlessFabric(HostFabric):
             await choose_tunnels(program, WireGuardKernel(self._name, control_socket, home=control_socket)), control_socket
         )
 
+    async def plug(self, tap: str, namespace: Path | None, *, mac: str) -> None:
+        """Implements `Fabric`. Only root runs apps on the host."""
+        assert namespace is None
+
     async def remove(self) -> None:
         """Implements `Fabric`."""
         self.let_go()

@@ -56,6 +56,8 @@ _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 
 Interface = IPv4Interface | IPv6Interface
 Prefix = IPv4Network | IPv6Network
+# From linux/if_link.h and linux/veth.h.
+_LINK_INFO, _INFO_KIND, _INFO_DATA, _VETH_PEER = 18, 1, 2, 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,10 +126,18 @@ class Netlink:
         body = _write(ifinfmsg, IFLA_IFNAME=name, IFLA_LINKINFO={"attrs": [("IFLA_INFO_KIND", kind)]})
         await self.request(rtnl.RTM_NEWLINK, body, flags=_CREATE | _EXCLUSIVE, what=f"create {name}", passes=errno.EEXIST)
 
-    async def move_link(self, index: int, to: Path) -> None:
-        """Move an interface to another namespace."""
+    async def add_pair(self, name: str, *, peer: str, namespace: Path) -> None:
+        """Create a veth pair whose other end is in another namespace."""
+        with OwnedFd(os.open(namespace, os.O_RDONLY | os.O_CLOEXEC)) as fd:
+            other = _write(ifinfmsg, IFLA_IFNAME=peer, IFLA_NET_NS_FD=fd)
+            kind = nested(_LINK_INFO, attribute(_INFO_KIND, b"veth\0") + nested(_INFO_DATA, attribute(_VETH_PEER, other)))
+            body = _write(ifinfmsg, IFLA_IFNAME=name) + kind
+            await self.request(rtnl.RTM_NEWLINK, body, flags=_CREATE, what="create a veth pair")
+
+    async def move_link(self, index: int, to: Path, *, name: str = "") -> None:
+        """Move an interface to another namespace, where it may get another name."""
         with OwnedFd(os.open(to, os.O_RDONLY | os.O_CLOEXEC)) as fd:
-            body = _write(ifinfmsg, index=index, IFLA_NET_NS_FD=fd)
+            body = _write(ifinfmsg, index=index, IFLA_NET_NS_FD=fd, **({"IFLA_IFNAME": name} if name else {}))
             await self.request(rtnl.RTM_NEWLINK, body, what="move an interface")
 
     async def remove_link(self, name: str) -> None:

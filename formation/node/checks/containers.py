@@ -16,7 +16,13 @@ from formation.state.machine.specs.membership import void_container
 
 
 def may_operate_app_vm(local: LocalNode, vm: VmRecord, account_id: str) -> bool:
-    """Whether an account is an operator of a container's app VM. True for any other record."""
+    """Whether an account is an operator of a container's app VM. True for any other record.
+
+    On the host, that would make it root of the machine, so only the owner is.
+    """
+    outer = local.state.view.vm(vm.spec.runs_in_id or vm.vm_id)
+    if outer is not None and account_id != vm.owner and outer.spec.on_host:
+        return False
     return not vm.spec.runs_in_id or _is_operator(local, vm.spec.runs_in_id, account_id)
 
 

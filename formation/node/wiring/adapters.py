@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import os
 import random
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from formation.core.clock import NS_PER_MS, SystemClock
-from formation.core.config import config_path
 from formation.core.files.reserve import Reserve
 from formation.core.manifest import read_manifest
 from formation.core.model.recovered import manifest_in_force, state_folder
 from formation.core.units import GIB
 from formation.node.identity import load_or_make_key, read_network_key
-from formation.node.settings import NodeSettings, offered_capacity
+from formation.node.settings import NodeSettings, offered_capacity, private_paths
 from formation.node.wiring.assembly import assemble
 from formation.node.wiring.mesh_backend import choose_fabric
 from formation.node.wiring.node import Node
@@ -88,6 +87,7 @@ async def build_node(settings: NodeSettings) -> Node:
         architecture=settings.architecture,
         uses_templates=settings.has_vm_templates,
         data_dir=settings.data_dir,
+        prepare_runtime=partial(_prepare_host_runtime, settings),
         quota=Quota(line_mbit=settings.vm_mbit, disk_mib=settings.vm_disk_mib, reach=settings.vm_reach),
     )
     host_devices = await find_host_devices(
@@ -95,7 +95,7 @@ async def build_node(settings: NodeSettings) -> Node:
         can=hypervisor.capabilities,
         folder=settings.data_dir / "vms",
         shares=settings.shares,
-        private=_private_paths(settings),
+        private=private_paths(settings),
     )
     capacity = msgspec.structs.replace(offered_capacity(settings), gpus=host_devices.models, pinned_cpus=host_devices.cpu_count)
     return assemble(
@@ -124,7 +124,7 @@ async def build_node(settings: NodeSettings) -> Node:
     )
 
 
-def _private_paths(settings: NodeSettings) -> tuple[Path, ...]:
-    config = config_path(os.environ, is_root=os.geteuid() == 0)
-    files = (config, config.with_name("account.key"), settings.manifest, settings.network_key, settings.api_certificate)
-    return (settings.data_dir, settings.cache_dir, settings.api_socket, *filter(None, files))
+def _prepare_host_runtime(settings: NodeSettings) -> Path:
+    from formation.pack.base.host_runtime import prepare_host_runtime
+
+    return prepare_host_runtime(settings.cache_dir, settings.data_dir / "host-runtime", mirror=settings.debian_mirror)

@@ -23,6 +23,7 @@
 | `setup/pid_namespace.c` | runs a command in a PID namespace of its own, and passes signals on |
 | `setup/one_off.c`, `setup/one_off_root.c` | `agent run`: a command beside the service, in a root that is discarded |
 | `container/` | `agent containers`: the containers of an app VM, which has the file `/formation/vm/app_vm` |
+| `on_host/` | `agent machine`, and all else that differs for an app on the host, which has the file `/formation/vm/on_host` |
 | `attached/` | `agent nas` and `agent serial`: the NAS volumes and serial devices of containers |
 | `ready.c` | decides when the service is ready |
 | `host/` | the connection to the host: exec, the service's log, time and randomness |
@@ -112,9 +113,11 @@ from formation.pack.service_options import apply_process, options_of
 AGENT_PROGRAM = guest_exec.AGENT
 """The agent's path in a guest. The host also runs it, as `agent volumes`."""
 BUSYBOX_PROGRAM = guest_exec.BUSYBOX
-_SYNC = f'[ ! -e {guest_exec.GUEST_HOME}/nas ] || exec {AGENT_PROGRAM} volumes flush; exec "$0" "$1"'
+ON_HOST_FILE = f"{guest_exec.GUEST_HOME}/vm/on_host"
+"""It exists if the runtime uses its host's kernel."""
+_SYNC = f'[ ! -e {guest_exec.GUEST_HOME}/nas -a ! -e {ON_HOST_FILE} ] || exec {AGENT_PROGRAM} volumes flush; exec "$0" "$1"'
 SYNC_PROGRAM = (BUSYBOX_PROGRAM, "sh", "-c", _SYNC, BUSYBOX_PROGRAM, "sync")
-"""Flushes the guest's page cache, except to a NAS, which may not respond."""
+"""Flushes the guest's page cache, except to a NAS, which may not respond, and to the host's own disks."""
 OVERDUE_PROGRAM = (BUSYBOX_PROGRAM, "touch", "/run/formation/formation/overdue")
 """Tells the guest to stop waiting for exposed ports that the service has not opened."""
 LIFT_CPU_LIMIT_PROGRAM = (BUSYBOX_PROGRAM, "sh", "-c", "echo max >/run/formation/formation/cgroup/service/cpu.max")
@@ -231,6 +234,8 @@ class VmGuestConfig:
     """Overrides of the image's service."""
     is_app_vm: bool = False
     """Whether the guest runs containers."""
+    is_on_host: bool = False
+    """Whether it uses its host's kernel."""
     post_start: tuple[Hook, ...] = ()
     """Only a container has hooks."""
     pre_stop: tuple[Hook, ...] = ()
@@ -448,6 +453,8 @@ def _vm_values(config: VmGuestConfig) -> dict[str, bytes]:
         values["overlay_shares"] = b""
     if config.is_app_vm:
         values["app_vm"] = b""
+    if config.is_on_host:
+        values["on_host"] = b""
     if config.trims_cache:
         values["trims_cache"] = b""
     if config.job is not None:

@@ -8,6 +8,7 @@
 #include "attached/attached.h"
 #include "container/container.h"
 #include "net/router.h"
+#include "on_host/on_host.h"
 
 /* The static buffers are large and mostly unused, so a variable between them would cost each process a page of 2 MiB. */
 static void avoid_huge_pages(void) {
@@ -22,6 +23,7 @@ int main(int count, char **arguments) {
     const char *command = arguments[1];
     home = RUNTIME "/formation";
     if (!strcmp(arguments[0], MODPROBE)) return serve_module_request(arguments);
+    if (!strcmp(command, "machine")) return run_machine();
     if (!strcmp(command, "router")) return manage_router(count - 2, arguments + 2);
     if (!strcmp(command, "watches")) return connect_watches();
     if (!strcmp(command, "use")) return print_use();

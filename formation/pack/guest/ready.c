@@ -19,7 +19,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "agent.h"
+#include "on_host/on_host.h"
 
 enum {
     /* EXPOSE_COUNT_MAX in formation/pack/manifest.py. */
@@ -144,7 +144,8 @@ static void report_ready(void) {
     const char *kernel_s = getenv("kernel_s"), *template_s = getenv("template_s");
     double ready_s = now_ms() / 1000.0 - (template_s ? atof(template_s) : 0);
     write_text(in_home("ready"), "");
-    if (is_sub_guest()) report("note ready after %.2f s", ready_s);
+    if (is_on_host()) report("note ready");
+    else if (is_sub_guest()) report("note ready after %.2f s", ready_s);
     else report("note ready after %.2f s, of which the kernel took %s s", ready_s, kernel_s ? kernel_s : "0");
     report("ready");
 }

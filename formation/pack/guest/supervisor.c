@@ -5,7 +5,7 @@
  * anything waits for the log; (5) after the final exit of its service, the guest waits for the host's stop request, so the
  * status and the log outlast a node process that is down.
  *
- * Each container of an app VM has a supervisor too, which ends in place of a power-off.
+ * Each container of an app VM has a supervisor too, which ends in place of a power-off. So does that of an app on the host.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -16,6 +16,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/param.h>
+#include <sys/prctl.h>
 #include <sys/reboot.h>
 #include <sys/resource.h>
 #include <sys/signalfd.h>
@@ -26,6 +27,7 @@
 #include "agent.h"
 #include "container/container.h"
 #include "net/vpn/vpn.h"
+#include "on_host/on_host.h"
 
 enum {
     /* The restart delay doubles up to the maximum, and starts over once the service has run for STEADY_MS. */
@@ -143,7 +145,7 @@ static void start(void) {
     started_at_ms = now_ms();
     restart_at_ms = oom_at_ms = oom_victim = 0;
     has_oom_kill = false;
-    if (is_container) forget_closed_connections();
+    if (is_container && !is_in_host_network()) forget_closed_connections();
     begin_network_run();
     service = start_service(service_streams);
     if (service < 0) {
@@ -280,6 +282,8 @@ static void flush_disks_and_log(void) {
 
 static void power_off(void) {
     if (is_app_vm()) stop_containers();
+    /* The other processes are ended through their cgroup, and the kernel unmounts the disks. */
+    if (is_on_host()) return flush_disks_and_log();
     /* Terminate shells and their children. The agent ignores the signal. */
     kill(-1, SIGTERM);
     flush_disks_and_log();
@@ -324,9 +328,16 @@ static void open_descriptors(void) {
     if (is_container) terminal = open_streams(service_streams);
 }
 
-static void spawn_guest_programs(void) {
-    spawn(AGENT, (char *[]){"agent", (char *)home, NULL}, 0);
+static void spawn_programs(void) {
+    /* Without a port to the host, the agent's listener is the standard input. */
+    if (is_container || is_on_host()) spawn(AGENT, (char *[]){"agent", (char *)home, "", "0", NULL}, 0);
+    else spawn(AGENT, (char *[]){"agent", (char *)home, NULL}, 0);
+    if (is_container) return;
     spawn(AGENT, (char *[]){"agent", "volumes", "grow", NULL}, 0);
+    if (is_on_host()) {
+        spawn(AGENT, (char *[]){"agent", "volumes", "trim", NULL}, 0);
+        return;
+    }
     /* Without the port, the agent needs one of those modules to reach the host. */
     spawn(BUSYBOX, (char *[]){"sh", RUNTIME "/init", "console", NULL}, find_port() ? CONSOLE_DELAY_US : 0);
 }
@@ -336,9 +347,10 @@ int supervise(void) {
     struct stat command;
     is_container = is_sub_guest();
     /* The supervisor powers the machine off, so it must run only as a guest's PID 1. */
-    if (getpid() != 1 && !is_container) return 2;
-    /* A process can have only one such filter, and each container installs its own. */
-    if (!is_app_vm()) redirect_watches();
+    if (getpid() != 1 && !is_container && !is_on_host()) return 2;
+    prctl(PR_SET_CHILD_SUBREAPER, 1);
+    /* A process can have only one such filter, and each container installs its own. The host's kernel needs none. */
+    if (!is_app_vm() && !is_on_host()) redirect_watches();
     open_descriptors();
     setrlimit(RLIMIT_NOFILE, &(struct rlimit){OPEN_FILE_COUNT_MAX, OPEN_FILE_COUNT_MAX});
     gethostname(hostname, sizeof hostname - 1);
@@ -356,9 +368,7 @@ int supervise(void) {
         else if (!is_app_vm()) report("note no entrypoint");
         start_probe();
     }
-    /* A container's listener is the standard input. */
-    if (is_container) spawn(AGENT, (char *[]){"agent", (char *)home, "", "0", NULL}, 0);
-    else spawn_guest_programs();
+    spawn_programs();
     while (!is_stopping) {
         if (restart_at_ms && now_ms() >= restart_at_ms) start();
         if (steady_at_ms && now_ms() >= steady_at_ms) {
@@ -373,5 +383,5 @@ int supervise(void) {
         else handle_events(timeout_at_ms ? timeout_at_ms : restart_at_ms ? restart_at_ms : steady_at_ms ? steady_at_ms : recovered_at_ms);
     }
     shut_down();
-    return 1;
+    return 0;
 }

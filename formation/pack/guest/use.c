@@ -22,6 +22,7 @@
 
 #include "agent.h"
 #include "container/container.h"
+#include "on_host/on_host.h"
 
 /* Limits on the load that sampling puts on the guest. */
 enum { PAUSE_US = 100 * 1000, PROCESS_COUNT_MAX = 1000 };
@@ -95,7 +96,7 @@ int print_use(void) {
         int left = wants_listeners ? 0 : PROCESS_COUNT_MAX;
         DIR *folder = opendir("/proc");
         for (struct dirent *entry; folder && left && (entry = readdir(folder));) {
-            if (atoi(entry->d_name) <= 0) continue;
+            if (atoi(entry->d_name) <= 0 || !is_own_process(atoi(entry->d_name))) continue;
             print_process(entry->d_name);
             left--;
         }

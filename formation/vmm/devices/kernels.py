@@ -21,7 +21,7 @@ from formation.core.model.images.kernel import KernelBuild, parse_banner
 from formation.core.model.workload.reasons import parse_reason
 from formation.pack.guest import BUSYBOX_PROGRAM
 from formation.pack.kernel.store import KernelStore
-from formation.vmm.hypervisor.interface import BootedVm, BootRequest, Hypervisor
+from formation.vmm.hypervisor.interface import BootedVm, BootRequest, Hypervisor, is_on_host
 from formation.vmm.machine.restart import Cause
 from formation.vmm.machine.states import End
 from formation.vmm.machine.status import Notice
@@ -54,7 +54,7 @@ class GuestKernels:
 
     async def boot(self, request: BootRequest) -> BootedVm:
         """Boot a guest from its disks. The request has the image's files."""
-        if self._store is None:
+        if self._store is None or request.on_host is not None:
             return await self._hypervisor.boot_vm(request)
         runtime = self._runtimes[request.vm_id]
         state, choose = runtime.kernel, partial(self._store.boot_files, request.kernel_path, request.initrd_paths)
@@ -95,7 +95,7 @@ class GuestKernels:
 
     async def identify(self, vm: BootedVm) -> None:
         """Record a ready guest's kernel. One that was moved, restored or adopted is asked for it."""
-        if self._store is None:
+        if self._store is None or is_on_host(vm):
             return
         state, pauses = self._runtimes[vm.vm_id].kernel, iter(_ASK_PAUSES_S)
         while state.started_ms != vm.started_ms:

@@ -83,33 +83,33 @@ class DiskIntegrity:
     def _file(self, record: VmRecord, name: str) -> Path:
         return self.retention.ledger.folder / record.vm_id / disk_file(name)
 
-    async def check(self, record: VmRecord, names: Collection[str]) -> None:
+    async def check(self, record: VmRecord, names: Collection[str], *, is_thorough: bool = False) -> None:
         """Check disks that a guest may be using. A disposable root does not keep the volumes from being copied."""
         names = set(names) - {ROOT_DISK} if has_disposable_root(record.spec) else names
         self.check_present(record, names)
         for name in sorted(self.retention.disk_names(record.vm_id).intersection(names)):
-            if damage := await self.hypervisor.find_damage(record.vm_id, name, replays=False):
+            if damage := await self.hypervisor.find_damage(record.vm_id, name, replays=False, is_thorough=is_thorough):
                 subject = self._subject(name, DAMAGED_ON)
                 raise HostError(f"{subject}: {damage}; the VM's next start tries a repair; or {self._fix(record, name)}")
 
-    async def prepare(self, record: VmRecord, names: Collection[str]) -> None:
+    async def prepare(self, record: VmRecord, names: Collection[str], *, is_thorough: bool = False) -> None:
         """Replay the journals of disks that no guest has mounted, and repair their damage."""
         present = sorted(self.retention.disk_names(record.vm_id).intersection(names))
-        for name, damage in (await self._replay_all(record.vm_id, present)).items():
+        for name, damage in (await self._replay_all(record.vm_id, present, is_thorough=is_thorough)).items():
             if damage and (obstacle := await self._repair(record, name)):
                 raise HostError(
                     f"{self._subject(name, DAMAGED_ON)}: {damage}, and {obstacle}; {self._fix(record, name)}; "
                     f"or stop the VM and salvage {_path(record, name)} with e2fsck"
                 )
 
-    async def _replay_all(self, vm_id: str, names: Sequence[str]) -> dict[str, str]:
+    async def _replay_all(self, vm_id: str, names: Sequence[str], *, is_thorough: bool = False) -> dict[str, str]:
         """Return the damage of each disk, in the order of the names. One disk's error does not interrupt another's replay."""
         waiting, damages, errors = iter(names), dict.fromkeys(names, ""), list[FormationError]()
 
         async def replay_waiting() -> None:
             for name in waiting:
                 try:
-                    damages[name] = await self.hypervisor.find_damage(vm_id, name, replays=True)
+                    damages[name] = await self.hypervisor.find_damage(vm_id, name, replays=True, is_thorough=is_thorough)
                 except FormationError as exc:
                     errors.append(exc)
 

@@ -17,10 +17,15 @@ _SCRIPT = f"""
 left=$(($# / 2))
 while [ $# -gt 0 ]; do
     for mounted in /sys/fs/ext4/vd*; do
+        [ -d $mounted ] || continue
         device=${{mounted##*/}} serial={ROOT_DISK}
         [ $device = vda ] || read -r serial </sys/block/$device/serial
         [ "$serial" = "$1" ] && echo $2 >$mounted/reserved_clusters && left=$((left - 1))
     done
+    # On the host, /dev/vdN is the loop device N.
+    if device=$("{BUSYBOX_PROGRAM}" readlink "/dev/serials/$1"); then
+        echo $2 >/sys/fs/ext4/loop${{device#/dev/vd}}/reserved_clusters && left=$((left - 1))
+    fi
     shift 2
 done
 [ $left = 0 ]

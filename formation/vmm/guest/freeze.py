@@ -2,6 +2,8 @@
 
 Writes to a frozen volume wait; reads and everything else continue. The guest thaws by itself when its input ends, as when the
 node dies, or after `FREEZE_S_MAX`. The script uses the runtime's busybox, which the guests of every release have.
+
+On the host, a frozen file system would outlive a killed app. The containers are paused there instead.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import trio
 
 from formation.core.errors import FormationError
 from formation.core.model.guest_exec import Frame, Kind, Program
-from formation.pack.guest import BUSYBOX_PROGRAM, SYNC_PROGRAM
+from formation.pack.guest import AGENT_PROGRAM, BUSYBOX_PROGRAM, ON_HOST_FILE, SYNC_PROGRAM
 from formation.vmm.guest.agent import GuestAgent, GuestProgram
 
 # A memory card writes the dirty pages of a guest with 8 GiB in this time.
@@ -21,6 +23,8 @@ FLUSH_S_MAX = 120
 # A capture takes well under a second, except on Cloud Hypervisor without reflinks.
 FREEZE_S_MAX = 30
 FROZEN = b"frozen\n"
+# Of 2 ms each. A process pauses when it has left the kernel.
+_PAUSE_WAIT_COUNT_MAX = 2500
 
 # Each level of the recursion freezes one volume, and thaws it on the way back. Its working directory keeps the volume mounted.
 # The exit status is 0 only if all volumes were still frozen when the node sent its line.
@@ -38,6 +42,17 @@ hold() {{
     status=$?
     {BUSYBOX_PROGRAM} fsfreeze --unfreeze . && return $status
 }}
+if [ -e {ON_HOST_FILE} ]; then
+    cd /sys/fs/cgroup/containers && echo 1 >cgroup.freeze || exit
+    waits=0
+    until {BUSYBOX_PROGRAM} grep -q 'frozen 1' cgroup.events || [ $((waits += 1)) -gt {_PAUSE_WAIT_COUNT_MAX} ]; do
+        {BUSYBOX_PROGRAM} usleep 2000
+    done
+    [ $waits -le {_PAUSE_WAIT_COUNT_MAX} ] && {AGENT_PROGRAM} volumes sync && hold
+    status=$?
+    echo 0 >cgroup.freeze
+    exit $status
+fi
 seen=/dev/vda
 while read -r device path type options rest; do
     case "$seen " in *"$device "*) continue ;; esac

@@ -29,7 +29,7 @@ from formation.vmm.host.numa import CpuShare
 from formation.vmm.hypervisor.cloud_hypervisor.config import TRAITS, probe_arguments
 from formation.vmm.hypervisor.cloud_hypervisor.wire import VERSION_MIN, is_supported
 from formation.vmm.hypervisor.hardware import NO_QUOTA, Quota
-from formation.vmm.hypervisor.interface import Capabilities, Hypervisor
+from formation.vmm.hypervisor.interface import HOST_DRIVER, Capabilities, Hypervisor
 from formation.vmm.hypervisor.kvm_probe import KERNEL_FILE, KVM_DEVICE, probe_kvm
 from formation.vmm.hypervisor.missing import MissingHypervisor
 from formation.vmm.hypervisor.mixed import CLOUD_HYPERVISOR, QEMU, MixedHypervisor, kind_of_process
@@ -67,6 +67,7 @@ class _Wanted:
     architecture: Architecture = NATIVE
     quota: Quota = NO_QUOTA
     uses_templates: bool = False
+    prepare_runtime: Callable[[], Path] | None = None
 
 
 class _NoResponseError(HostError):
@@ -81,6 +82,7 @@ async def choose_hypervisor(
     architecture: Architecture = NATIVE,
     quota: Quota = NO_QUOTA,
     uses_templates: bool = True,
+    prepare_runtime: Callable[[], Path] | None = None,
 ) -> Hypervisor:
     """Return this node's hypervisor, or a `MissingHypervisor` if the host has none.
 
@@ -90,6 +92,7 @@ async def choose_hypervisor(
       data_dir: the node's data directory; VMs are stored in its `vms`.
       architecture: of the VMs that the node offers to run.
       uses_templates: whether QEMU may start VMs from templates.
+      prepare_runtime: see `HostDriver`.
 
     Raises:
       HostError: the host lacks a hypervisor, accelerator or limit that was explicitly requested, or is too busy to tell.
@@ -97,7 +100,7 @@ async def choose_hypervisor(
     folder = data_dir / "vms"
     if kind != "none":
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    hypervisor = await _choose(kind, _Wanted(folder, accelerator, architecture, quota, uses_templates))
+    hypervisor = await _choose(kind, _Wanted(folder, accelerator, architecture, quota, uses_templates, prepare_runtime))
     can = hypervisor.capabilities
     if can.name and quota.line_mbit:
         await trio.to_thread.run_sync(_need_line_limits)
@@ -142,6 +145,8 @@ async def _choose(kind: str, wanted: _Wanted) -> Hypervisor:
         if kind in errors:
             raise errors[kind]
         return MissingHypervisor(errors[QEMU].message, hint=errors[QEMU].hint)
+    if not os.geteuid():
+        drivers[HOST_DRIVER] = _host_driver(wanted)
     for vm_id in vm_ids:
         running = kind_of_process(VmDirectory(wanted.folder, vm_id))
         if running is not None and running not in drivers:
@@ -171,6 +176,8 @@ def _has_only_other_qemu(wanted: _Wanted) -> bool:
 
 async def adopting_driver(kind: str, folder: Path, quota: Quota = NO_QUOTA) -> Hypervisor:
     """Return a driver for VMs that are already running. It needs no probe, and their program may have been uninstalled."""
+    if kind == HOST_DRIVER:
+        return _host_driver(_Wanted(folder, quota=quota))
     try:
         path, version = await trio.to_thread.run_sync(find_qemu if kind == QEMU else find_cloud_hypervisor)
     except HostError:
@@ -178,6 +185,12 @@ async def adopting_driver(kind: str, folder: Path, quota: Quota = NO_QUOTA) -> H
     # An adopted QEMU reports its own architecture and accelerator.
     can = _capabilities(kind, version, "kvm", NATIVE, why="it runs VMs that were started earlier")
     return _driver(kind, path, can, _Wanted(folder, quota=quota))
+
+
+def _host_driver(wanted: _Wanted) -> Hypervisor:
+    from formation.vmm.hypervisor.host_kernel.driver import HostDriver
+
+    return HostDriver(root=wanted.folder, clock=SystemClock(), quota=wanted.quota, prepare_runtime=wanted.prepare_runtime)
 
 
 def _driver(kind: str, path: Path, can: Capabilities, wanted: _Wanted) -> Hypervisor:

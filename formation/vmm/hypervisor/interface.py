@@ -54,6 +54,10 @@ MAINTENANCE_MARK = "m-"
 """Starts the recipe of a guest that was booted without its service, so that adoption and migration keep that fact."""
 
 
+HOST_DRIVER = "host"
+"""The `Capabilities.name` of an app that uses its host's kernel."""
+
+
 class PortLostError(HostError):
     """Another process took a published port between its reservation and the boot; reserve the ports again."""
 
@@ -88,11 +92,29 @@ class Capabilities:
 
 def need_feature(can: Capabilities, feature: Feature) -> None:
     """Raise `ConflictError` if this node's hypervisor lacks a feature."""
+    if feature not in can.features and can.name == HOST_DRIVER:
+        raise ConflictError(
+            f"cannot {feature}: the app runs on the host, and has no kernel of its own",
+            hint="stop the app first, or move it into a VM with formation up --in-vm",
+        )
     if feature not in can.features:
         raise ConflictError(
             f"{can.name or 'this node'} cannot {feature} while a VM is running",
             hint="stop the VM first, or try it on another node",
         )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostBoot:
+    """What an app VM needs to run on the host's kernel."""
+
+    shares_pids: bool
+    """Whether its containers can be in the host's PID namespace."""
+    has_cpu_limit: bool
+    """Whether its owner has chosen its vCPUs. Otherwise it may use all of the host's."""
+    has_memory_limit: bool
+    connect_mesh: Callable[[Path], Awaitable[None]]
+    """Puts its mesh interface into a network namespace. Raises `HostError`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -154,6 +176,8 @@ class BootRequest:
     """Whether it runs containers, and so takes layers, ports and more volumes while it runs."""
     plugged_layers: tuple[Path, ...] = ()
     """The layers that an incoming app VM may have. A sleeping guest and a snapshot keep their own."""
+    on_host: HostBoot | None = None
+    """If it is set, the image's kernel, initrds and layers are not used."""
 
 
 def check_kind(request: BootRequest, *, is_app_vm: bool, what: str) -> None:
@@ -296,6 +320,9 @@ class BootedVm(Protocol):
     async def remove_forward(self, forward: Forward) -> None:
         """Stop listening on a port. Open connections stay."""
 
+    async def show_host_path(self, name: str, path: Path) -> None:
+        """Let the containers of an app on the host mount a path of that host, read-only, by this name."""
+
     async def use(self) -> HostUsage:
         """Return the current resource usage."""
 
@@ -346,6 +373,11 @@ class Arrival(Protocol):
         """Kill the process and remove everything received, including disks. Idempotent."""
 
 
+def is_on_host(vm: BootedVm) -> bool:
+    """Whether an app VM or a container uses its host's kernel."""
+    return vm.capabilities.name == HOST_DRIVER
+
+
 class Hypervisor(Protocol):
     """Starts, adopts and removes VMs."""
 
@@ -355,6 +387,9 @@ class Hypervisor(Protocol):
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
         """Watch the VMs until cancelled. Their processes keep running afterwards."""
+
+    async def why_not_on_host(self) -> str:
+        """Return why this node cannot run an app on its host's kernel; empty if it can."""
 
     async def boot_vm(self, request: BootRequest) -> BootedVm:
         """Start a VM, and return once its vCPUs are running.
@@ -467,11 +502,12 @@ class Hypervisor(Protocol):
     async def move_volume_in(self, vm_id: str, name: str, source: Path) -> None:
         """Make a file one of the VM's volumes, by renaming it. The VM must not have that volume. Raises `HostError`."""
 
-    async def find_damage(self, vm_id: str, name: str, *, replays: bool) -> str:
+    async def find_damage(self, vm_id: str, name: str, *, replays: bool, is_thorough: bool = False) -> str:
         """Describe the damage to a disk's file system; empty if none was found. Raises `HostError`.
 
         Args:
           replays: replay its journal first. No guest may have it mounted, not even a sleeping one.
+          is_thorough: the host's kernel will mount it, so check all of it, however long that takes.
         """
 
     async def repair_disk(self, vm_id: str, name: str, *, keep: Callable[[], Awaitable[Path]]) -> bool:

@@ -43,6 +43,10 @@ class MissingHypervisor:
     apply_gate = apply_rules = prepare_boot = _ignore
     follow_gates = follow_restores = follow_rules = extend_lease = set_shutdown_grace = check_snapshot_space = _ignore_nowait
 
+    async def why_not_on_host(self) -> str:
+        """See `Hypervisor`. Backups and moves need the files of a hypervisor too."""
+        return self.capabilities.why
+
     def volumes(self, vm_id: str) -> tuple[str, ...]:
         """Return nothing."""
         return ()
@@ -55,7 +59,7 @@ class MissingHypervisor:
         """Return nothing."""
         return {}
 
-    async def find_damage(self, vm_id: str, name: str, *, replays: bool) -> str:
+    async def find_damage(self, vm_id: str, name: str, *, replays: bool, is_thorough: bool = False) -> str:
         """Find none."""
         return ""
 

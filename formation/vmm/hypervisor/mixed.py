@@ -1,4 +1,4 @@
-"""Runs a node's VMs on QEMU and Cloud Hypervisor side by side.
+"""Runs a node's VMs on QEMU, on Cloud Hypervisor and on the host's kernel side by side.
 
 A new VM gets the preferred hypervisor. An existing VM stays with the one that last booted it, so that its memory snapshots
 still fit. If that one is no longer usable, the VM's next boot uses the preferred one; both read the same disks. A running VM is
@@ -6,7 +6,7 @@ always controlled by the driver of its process, whatever the settings say now.
 
 Unless it has memory snapshots, a VM boots in QEMU if it sleeps when idle, or has copies on a file system without reflinks. So
 does a VM whose image has another architecture than the node offers, one whose disks are still being restored, and an app
-VM where Cloud Hypervisor cannot plug disks.
+VM where Cloud Hypervisor cannot plug disks. Only a request for the host gets the host.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ from pathlib import Path
 import trio
 
 from formation.core.errors import HostError
+from formation.core.model.guest_exec import AGENT
 from formation.core.model.workload.gate import Gate
 from formation.net.config.egress import Blocked, Rule
 from formation.supervision import TaskStatus
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.hardware import Feature, NeedData
-from formation.vmm.hypervisor.interface import Arrival, BootedVm, BootRequest, Hypervisor
+from formation.vmm.hypervisor.interface import HOST_DRIVER, Arrival, BootedVm, BootRequest, Hypervisor
 from formation.vmm.hypervisor.process.disk_files import has_reflinks
 from formation.vmm.hypervisor.process.layout import DISK_FILE, QMP_SOCKET
 from formation.vmm.hypervisor.process.vm_directory import SPEC_FILE, VmDirectory
@@ -35,6 +36,7 @@ QEMU = "qemu"
 CLOUD_HYPERVISOR = "cloud-hypervisor"
 # A marker in a VM's directory. Without it, a VM that has a disk belongs to QEMU, which was the default of version 0.1.0.
 CLOUD_HYPERVISOR_FILE = "uses-cloud-hypervisor"
+NOT_ROOT = "the node does not run as root"
 # On a rootless node, a compromised hypervisor can grow that file.
 _SPEC_SIZE_MAX_BYTES = 1024 * 1024
 
@@ -43,9 +45,12 @@ def kind_of_process(folder: VmDirectory) -> str | None:
     """Return the hypervisor in the VM's recorded command line; None if there is none."""
     try:
         with (folder.path / SPEC_FILE).open("rb") as file:
-            return QEMU if QMP_SOCKET.encode() in file.read(_SPEC_SIZE_MAX_BYTES) else CLOUD_HYPERVISOR
+            spec = file.read(_SPEC_SIZE_MAX_BYTES)
     except OSError:
         return None
+    if QMP_SOCKET.encode() in spec:
+        return QEMU
+    return HOST_DRIVER if AGENT.encode() in spec else CLOUD_HYPERVISOR
 
 
 def _kind_of_disks(folder: VmDirectory) -> str | None:
@@ -95,8 +100,14 @@ class MixedHypervisor:
                 await nursery.start(driver.run)
             task_status.started(None)
 
+    async def why_not_on_host(self) -> str:
+        """See `Hypervisor`."""
+        return await self._drivers[HOST_DRIVER].why_not_on_host() if HOST_DRIVER in self._drivers else NOT_ROOT
+
     async def boot_vm(self, request: BootRequest) -> BootedVm:
         """Start a VM on the hypervisor of its snapshot or its disks, or else on the preferred one."""
+        if request.on_host is not None:
+            return await self._drivers[HOST_DRIVER].boot_vm(request)
         folder = VmDirectory(self._root, request.vm_id)
         if request.snapshot is None:
             wanted = QEMU if await self._is_qemu_better(folder, request) else _kind_of_disks(folder)
@@ -114,7 +125,7 @@ class MixedHypervisor:
     async def prepare_boot(self, request: BootRequest) -> None:
         """Prepare the hypervisor that the VM would get. Disks from a copy belong to QEMU."""
         kind = QEMU if (request.has_copies or request.may_sleep) and QEMU in self._usable else self._usable[0]
-        await self._drivers[kind].prepare_boot(request)
+        await self._drivers[kind if request.on_host is None else HOST_DRIVER].prepare_boot(request)
 
     async def _is_qemu_better(self, folder: VmDirectory, request: BootRequest) -> bool:
         """Whether the VM could not sleep in Cloud Hypervisor or would pause for long, and nothing keeps it from QEMU."""

@@ -30,11 +30,12 @@ from formation.vmm.disks.catalog import disks_of
 from formation.vmm.disks.integrity import DiskIntegrity
 from formation.vmm.disks.retained import disk_sizes_gib
 from formation.vmm.disks.volumes import NamedVolumes
-from formation.vmm.hypervisor.interface import BootedVm, BootRequest
+from formation.vmm.hypervisor.interface import BootedVm, BootRequest, is_on_host
 from formation.vmm.ledger import LedgerEntry
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.ipv4_monitor import report_ipv4_at_boot
 from formation.vmm.lifecycle.observer import is_restore_pending
+from formation.vmm.lifecycle.on_host import request_on_host, why_in_vm
 from formation.vmm.lifecycle.reporter import ReportError, status_fields
 from formation.vmm.lifecycle.supervisor import ProcessSupervisor
 from formation.vmm.machine.status import Notice, new_service
@@ -66,6 +67,7 @@ class Provisioner:
         volumes: NamedVolumes,
         integrity: DiskIntegrity,
     ) -> None:
+        self._context = context
         self._node_id, self._state, self._net = context.node_id, context.state, context.net
         self._hypervisor, self._ledger, self._leases = context.hypervisor, context.ledger, context.leases
         self._admission, self._observer, self._reporter = context.admission, context.observer, context.reporter
@@ -240,9 +242,15 @@ class Provisioner:
             request, resumed = await self._restored(request, record)
         # A guest that resumes from a snapshot still has that snapshot's disks mounted.
         unmounted = disks_of(spec) if request.snapshot is None else kept_disks
-        starts_early = self._hypervisor.capabilities.starts_early and request.snapshot is None
+        is_for_host = bool(spec.is_app_vm and spec.on_host and request.snapshot is None)
+        why_not = await why_in_vm(self._context, record) if is_for_host else ""
+        if is_for_host and not why_not:
+            request = request_on_host(self._context, record, request, runtime.provisions.image.manifest)
+        elif spec.is_app_vm:
+            await self._net.plug(record.vm_id, None)
+        starts_early = self._hypervisor.capabilities.starts_early and request.snapshot is None and request.on_host is None
         await self._integrity.await_usable(record, unmounted, starts_early=starts_early)
-        await self._integrity.prepare(record, unmounted)
+        await self._integrity.prepare(record, unmounted, is_thorough=request.on_host is not None)
         if self._host_devices is not None:
             request = await self._host_devices.equip(request, record.spec, others=self._observer.running().values())
         runtime.provisions.has_own_init = has_own_init(runtime.provisions.image.manifest.config)
@@ -254,6 +262,8 @@ class Provisioner:
         runtime.job.permitted_run = 0
         vm = await self._start(request, restore=spec.restore)
         runtime.post(Started(vm, new_service(spec)))
+        if why_not:
+            runtime.notices[Notice.HOST] = f"it runs in a VM, because {why_not}"
         self._supervisor.watch_soon(vm)
         if is_restored:
             # Later boots keep the current disks. A crash before this line restores the snapshot again.
@@ -350,7 +360,8 @@ class Provisioner:
                     await self._volumes.take_back(record, name, point, vm)
                 if vm is not None:
                     await self._integrity.await_usable(record, (name,), starts_early=vm.capabilities.starts_early)
-                    await (self._integrity.check if name in present and not point else self._integrity.prepare)(record, (name,))
+                    examine = self._integrity.check if name in present and not point else self._integrity.prepare
+                    await examine(record, (name,), is_thorough=is_on_host(vm))
             except FormationError as exc:
                 if isinstance(exc, QuorumError):
                     raise

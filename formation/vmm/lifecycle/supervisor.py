@@ -25,7 +25,7 @@ from formation.vmm.devices.folders.faults import CHECK_INTERVAL_S, find_division
 from formation.vmm.devices.folders.offers import FolderOffers
 from formation.vmm.eviction import shall_run
 from formation.vmm.guest.exit_reason import TIMED_OUT, ServiceExit, printable
-from formation.vmm.hypervisor.interface import BootedVm, lacks_service
+from formation.vmm.hypervisor.interface import BootedVm, is_on_host, lacks_service
 from formation.vmm.hypervisor.sleeping import SleepingVm
 from formation.vmm.lifecycle.app_vm import watch_containers
 from formation.vmm.lifecycle.context import LifecycleContext
@@ -34,6 +34,7 @@ from formation.vmm.lifecycle.ipv4_monitor import watch_ipv4
 from formation.vmm.lifecycle.jobs import JobRunner
 from formation.vmm.lifecycle.maintenance import watch_use
 from formation.vmm.lifecycle.observer import is_outdated
+from formation.vmm.lifecycle.on_host import follow_permission
 from formation.vmm.lifecycle.problem_monitor import watch_problems
 from formation.vmm.machine.restart import Cause
 from formation.vmm.machine.states import Booting, End, Running, Service
@@ -181,8 +182,11 @@ class ProcessSupervisor:
             nursery.start_soon(watch_problems, self._context, vm)
             nursery.start_soon(self._watch_guest, vm, nursery)
             nursery.start_soon(self._watch_folders, vm)
-            if isinstance(vm, Container) and (record := self._state.view.vm(vm.vm_id)) and record.spec.has_attachments:
+            record = self._state.view.vm(vm.vm_id)
+            if isinstance(vm, Container) and record and (record.spec.has_attachments or is_on_host(vm)):
                 nursery.start_soon(self._watch_attachments, vm, record)
+            elif record and record.spec.is_app_vm and (record.spec.on_host or is_on_host(vm)):
+                nursery.start_soon(follow_permission, self._context, vm, record)
             self._context.post(vm, Exited(await wait_end(vm)))
             nursery.cancel_scope.cancel()
 
@@ -192,8 +196,8 @@ class ProcessSupervisor:
         if record is None or folders is None or not (specs := tuple(filter(is_folder, record.spec.shares))):
             return
         async with trio.open_nursery() as nursery:
-            # Each container has its own watches.
-            if not record.spec.is_app_vm:
+            # Each container has its own watches. On the host, the kernel reports the changes itself.
+            if not (record.spec.is_app_vm or is_on_host(vm)):
                 nursery.start_soon(forward_events, vm, partial(folders.resolve, record.owner, specs))
             nursery.start_soon(self._report_folder_faults, vm, record, folders, specs)
             while not (gone := [spec for spec in specs if folders.find(self._owner(record), spec) is None]):

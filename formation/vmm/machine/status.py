@@ -18,6 +18,7 @@ class Notice(Enum):
 
     DEPENDENCIES = auto()
     FOLDER = auto()
+    HOST = auto()
     KERNEL = auto()
     MEMORY = auto()
     MIGRATION = auto()

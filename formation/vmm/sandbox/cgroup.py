@@ -6,12 +6,16 @@ logs them once.
 
 The VM's cgroup holds no processes itself; the hypervisor runs in its child `vm`. Under systemd it is a delegated scope, and the
 guard moves itself to a second child, `guard`. Otherwise root creates the cgroup and the guard removes it on exit.
+
+On the host, the app has the child `app`. The egress rules must not apply to its own connections, so `helpers` takes the place
+of the VM's cgroup for the sandboxed processes.
 """
 
 import os
 import time
 
 MEMBER = "vm"
+APP, HELPERS = "app", "helpers"
 _GUARD = "guard"
 # Retries when another VM's exit removes the parent cgroup concurrently.
 _MAKE_COUNT_MAX = 10
@@ -38,10 +42,21 @@ def create_cgroup(place: str, limits: "list[str]", *, is_scope: bool) -> None:
         at = os.path.dirname(at)
     for group in [place] if is_scope else reversed(above):
         _write(f"{group}/cgroup.subtree_control", " ".join(f"+{name}" for name in _offered(group)))
+    _set_limits(f"{place}/{MEMBER}", limits)
+
+
+def add_child(parent: str, name: str, limits: "list[str]") -> None:
+    """Create a further cgroup below one that has no processes. Raises `OSError`."""
+    _write(f"{parent}/cgroup.subtree_control", " ".join(f"+{each}" for each in _offered(parent)))
+    os.mkdir(f"{parent}/{name}")
+    _set_limits(f"{parent}/{name}", limits)
+
+
+def _set_limits(group: str, limits: "list[str]") -> None:
     for limit in limits:
         name, _, value = limit.partition("=")
-        if os.path.exists(f"{place}/{MEMBER}/{name}"):
-            _write(f"{place}/{MEMBER}/{name}", value)
+        if os.path.exists(f"{group}/{name}"):
+            _write(f"{group}/{name}", value)
 
 
 def _offered(group: str) -> "list[str]":
@@ -77,10 +92,10 @@ def join(place: str, member: str = MEMBER) -> None:
         file.write("0")
 
 
-def limit(place: str, limits: "dict[str, str]") -> None:
+def limit(place: str, limits: "dict[str, str]", member: str = MEMBER) -> None:
     """Change the limits of a running VM. Does nothing if it has exited."""
     for name, value in limits.items():
-        _try_to_write(f"{place}/{MEMBER}/{name}", value)
+        _try_to_write(f"{place}/{member}/{name}", value)
 
 
 def kill(place: str) -> None:
@@ -88,14 +103,24 @@ def kill(place: str) -> None:
     _try_to_write(f"{place}/cgroup.kill", "1")
 
 
+def is_populated(group: str) -> bool:
+    """Whether a cgroup or one below it has a process."""
+    try:
+        with open(f"{group}/cgroup.events") as file:
+            return "populated 1" in file.read()
+    except OSError:
+        return False
+
+
 def remove_cgroup(place: str) -> bool:
     """Remove an empty cgroup, and its parent if that becomes empty. Returns whether the cgroup is gone."""
     if not os.path.isdir(place):
         return True
+    if is_populated(place):
+        return False
     try:
-        for member in (MEMBER, _GUARD, "."):
-            if os.path.isdir(f"{place}/{member}"):
-                os.rmdir(os.path.normpath(f"{place}/{member}"))
+        for group, _, _ in os.walk(place, topdown=False):
+            os.rmdir(group)
         os.rmdir(os.path.dirname(place))
     except FileNotFoundError:
         return True

@@ -65,6 +65,9 @@ class Sandbox:
     Call `prepare` in the parent, `enter` in the child, and `drop` in the parent after the child has exited.
     """
 
+    LISTS: "tuple[str, ...]" = ("read", "device", "share", "forward", "reach", "limit")
+    TEXTS: "tuple[str, ...]" = ("folder", "run", "tap", "uplink", "likeness", "place")
+
     def __init__(self) -> None:
         self.user = -1
         """User and group id; -1 keeps the caller's, inside a user namespace."""
@@ -87,6 +90,8 @@ class Sandbox:
         """NUMA node to bind all memory to; -1 for none."""
         self.low_ports = False
         """Whether it may listen on ports below 1024."""
+        self.may_mount = False
+        """Whether it keeps the capability to mount in its own namespace. It is not among the arguments."""
         self.network = True
         """Whether it stays in the host's network namespace; otherwise it has no network."""
         self.reach: list[str] = []
@@ -149,22 +154,17 @@ class Sandbox:
         sandbox = cls()
         for argument in arguments:
             name, _, value = argument.partition("=")
-            if name in ("read", "device", "share", "forward", "reach", "limit"):
+            if name in cls.LISTS:
                 getattr(sandbox, name).append(value)
             else:
-                setattr(sandbox, name, value if name in ("folder", "run", "tap", "uplink", "likeness", "place") else int(value))
+                setattr(sandbox, name, value if name in cls.TEXTS else int(value))
         return sandbox
 
     def prepare(self, apply_limits: "Callable[[], None]" = lambda: None) -> None:
         """Create the cgroup, the servers of shares, and a pid namespace for the next child. Raises `OSError`."""
         if self.place:
             cgroup.create_cgroup(self.place, self.limit, is_scope=self.is_scope)
-            if self.reach and self.has_bpf:
-                egress.restrict(f"{self.place}/{cgroup.MEMBER}", self.reach)
-            if self.mbit:
-                from formation.vmm.sandbox import bandwidth
-
-                bandwidth.limit(f"{self.place}/{cgroup.MEMBER}", self.mbit)
+            self._filter_traffic(f"{self.place}/{cgroup.MEMBER}")
         if self.reach and not self.has_bpf:
             from formation.vmm.sandbox import egress_supervisor
 
@@ -183,6 +183,14 @@ class Sandbox:
             call("unshare", CLONE_NEWPID)
             return
         enter_user_namespace(CLONE_NEWPID, is_root=False)
+
+    def _filter_traffic(self, group: str) -> None:
+        if self.reach and self.has_bpf:
+            egress.restrict(group, self.reach)
+        if self.mbit:
+            from formation.vmm.sandbox import bandwidth
+
+            bandwidth.limit(group, self.mbit)
 
     def enter(self) -> None:
         """Confine this process and change to the VM's directory. Raises an `OSError` that names the failed step."""
@@ -208,10 +216,15 @@ class Sandbox:
         call("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
         if self.supervisor is not None:
             self.supervisor.submit()
-        _hold_names(self.run)
+        if not self.may_mount:
+            # Landlock forbids all mounts.
+            _hold_names(self.run)
         if self.uplink:
             run = os.path.basename(self.run)
             slirp.connect(self.uplink, run, forwards=self.forward, likeness=self.likeness, alive_fd=self.alive_fd)
+
+    def end_rest(self, pidfd: int) -> None:
+        """End whatever must not outlive the process, which has been killed."""
 
     def drop(self) -> None:
         """Undo `prepare` after the process has exited. systemd removes its own scopes."""
@@ -255,7 +268,7 @@ def _build_root(sandbox: Sandbox) -> None:
     if sandbox.user < 0:
         seen += [(path, clone(path, NO_SUID | NO_PROGRAMS)) for path in sandbox.device]
     # The uplink's helper finds the hypervisor in /proc.
-    begin_root(sandbox.folder, seen, has_proc=bool(sandbox.uplink))
+    begin_root(sandbox.folder, seen, has_proc=bool(sandbox.uplink) or sandbox.may_mount)
     if sandbox.user >= 0:
         for path in sandbox.device:
             _make_device(path, sandbox.user)
@@ -273,7 +286,8 @@ def _make_device(path: str, user: int) -> None:
 
 
 def _take_user(sandbox: Sandbox) -> None:
-    kept = frozenset({_CAP_NET_BIND_SERVICE} if sandbox.low_ports else ())
+    wanted = {_CAP_NET_BIND_SERVICE: sandbox.low_ports, _CAP_SYS_ADMIN: sandbox.may_mount}
+    kept = frozenset(number for number in wanted if wanted[number])
     drop_bounding_set(kept=kept)
     # The uplink still needs a user namespace, which Ubuntu grants only with this capability. It is not ambient, so
     # exec drops it.
@@ -284,8 +298,8 @@ def _take_user(sandbox: Sandbox) -> None:
     os.setresuid(sandbox.user, sandbox.user, sandbox.user)
     if kept or until_exec:
         set_capabilities(kept, until_exec=until_exec)
-    if kept:
-        call("prctl", _PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE, _CAP_NET_BIND_SERVICE, 0, 0)
+    for number in kept:
+        call("prctl", _PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE, number, 0, 0)
 
 
 def _hold_names(run: str) -> None:

@@ -84,6 +84,12 @@ def cgroup_of(folder: Path) -> Path | None:
     return base / f"{_prefix(folder.parent)}{folder.name}.scope" if base is not None else None
 
 
+def sandbox_group(folder: Path) -> str:
+    """Return the parent of the cgroup to which a VM's egress rules are attached."""
+    helpers = f"{cgroup_of(folder)}/{cgroup.HELPERS}"
+    return helpers if os.path.isdir(helpers) else str(cgroup_of(folder))
+
+
 def limit_process(folder: Path, *, vcpus: int, memory_mib: int) -> None:
     """Update a running VM's limits. Call it before growing the VM, and after shrinking it."""
     place = cgroup_of(folder)

@@ -18,6 +18,7 @@ from formation.core.linux.syscalls import (
 )
 
 READ_ONLY, NO_SUID, NO_DEVICES, NO_PROGRAMS = 1, 2, 4, 8
+MAPS_OWNERS = 0x100000
 # These numbers are the same on all supported architectures. glibc has wrappers only since 2.36.
 _SYS_OPEN_TREE, _SYS_MOVE_MOUNT, _SYS_MOUNT_SETATTR = 428, 429, 442
 _AT_FDCWD, _AT_EMPTY_PATH, _AT_RECURSIVE = -100, 0x1000, 0x8000
@@ -29,11 +30,20 @@ _FORMAT, _FOLDER = 0o170000, 0o040000
 _ROOT_OPTIONS = b"mode=755,size=64k,nr_inodes=256"
 
 
-def clone(path: str, attributes: int) -> int:
-    """Return the descriptor of a detached bind mount of a file or directory."""
+def clone(path: str, attributes: int, *, propagation: int = 0, owners_fd: int = 0) -> int:
+    """Return the descriptor of a detached bind mount of a file or directory.
+
+    Args:
+      propagation: `MS_PRIVATE` or `MS_SLAVE`; 0: that of the original.
+      owners_fd: with `MAPS_OWNERS`, the user namespace that maps the files' ids.
+    """
     flags = _OPEN_TREE_CLONE | os.O_CLOEXEC | _AT_RECURSIVE
     fd = syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(path), flags, 0, 0, path)
-    _restrict(fd, b"", _AT_EMPTY_PATH | _AT_RECURSIVE, attributes, path)
+    try:
+        _restrict(fd, b"", _AT_EMPTY_PATH | _AT_RECURSIVE, (attributes, 0, propagation, owners_fd), path)
+    except OSError:
+        os.close(fd)
+        raise
     return fd
 
 
@@ -65,7 +75,7 @@ def cover(path: str, clone_fd: int) -> None:
 def finish_root() -> None:
     """Make the working directory the root, read-only, and detach all other mounts."""
     enter_root()
-    _restrict(_AT_FDCWD, b"/", 0, READ_ONLY, "/")
+    _restrict(_AT_FDCWD, b"/", 0, (READ_ONLY, 0, 0, 0), "/")
 
 
 def writable_points_below(directory: str) -> list[bytes]:
@@ -80,9 +90,9 @@ def _unescaped(field: bytes) -> bytes:
     return first + b"".join(bytes([int(part[:3], 8)]) + part[3:] for part in rest)
 
 
-def _restrict(fd: int, name: bytes, flags: int, attributes: int, path: str) -> None:
+def _restrict(fd: int, name: bytes, flags: int, attributes: tuple[int, int, int, int], path: str) -> None:
     # struct mount_attr: attr_set, attr_clr, propagation, userns_fd.
-    wanted = (ctypes.c_uint64 * 4)(attributes, 0, 0, 0)
+    wanted = (ctypes.c_uint64 * 4)(*attributes)
     syscall(_SYS_MOUNT_SETATTR, fd, name, flags, ctypes.byref(wanted), ctypes.sizeof(wanted), path)
 
 

@@ -33,7 +33,7 @@ def find_compiler() -> str | None:
 def preloaded_library() -> bytes | None:
     """Return the library; None if the host has no compiler. Raises `HostError`. Blocks."""
     compiler = find_compiler()
-    return None if compiler is None else _compile(compiler)
+    return None if compiler is None else compile_library(compiler, _SOURCE, _INCLUDED)
 
 
 def is_same_inode(inode: int, *, seen: int) -> bool:
@@ -42,13 +42,14 @@ def is_same_inode(inode: int, *, seen: int) -> bool:
 
 
 @cache
-def _compile(compiler: str) -> bytes:
+def compile_library(compiler: str, main: str, *included: str) -> bytes:
+    """Return a library to preload, from C files of this package. Raises `HostError`. Blocks."""
     try:
         with tempfile.TemporaryDirectory() as name:
-            for source in (_SOURCE, _INCLUDED):
+            for source in (main, *included):
                 Path(name, source).write_bytes(resources.files(__package__).joinpath(source).read_bytes())
-            command = [compiler, *_FLAGS, "-o", "library", _SOURCE]
+            command = [compiler, *_FLAGS, "-o", "library", main]
             run_tool(command, cwd=Path(name), timeout_s=COMPILE_TIMEOUT_S, hint=install_hint("musl-gcc"))
             return Path(name, "library").read_bytes()
     except OSError as exc:
-        raise HostError(f"cannot compile {_SOURCE}: {exc.strerror}", hint="free space in the temporary directory") from exc
+        raise HostError(f"cannot compile {main}: {exc.strerror}", hint="free space in the temporary directory") from exc

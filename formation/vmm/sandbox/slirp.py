@@ -22,11 +22,12 @@ from formation.core.linux.syscalls import CLONE_NEWNET, drop_bounding_set, enter
 PROGRAM = "slirp4netns"
 TAP = "world0"
 """The tap that the hypervisor opens."""
+HELPER_TAP = "slirp0"
 PORT_LOST_TEXT = "cannot publish"
 KEEPER_FD = 255
 """The helper's socket in which the descriptor of its API socket waits. It is above any that is open while a VM starts."""
 
-_HELPER_TAP, _BRIDGE = "slirp0", "bridge0"
+_BRIDGE = "bridge0"
 _GUEST_ADDRESS = "10.0.2.15"
 # A burst has several packets for each connection. The default queue of 1000 drops some, and those connections stall.
 _QUEUE_PACKET_COUNT = 16384
@@ -61,10 +62,10 @@ def connect(program: str, run: str, *, forwards: list[str], likeness: str, alive
     keeper.close()
     # Do not map to root, so that exec drops the capabilities in this namespace.
     enter_user_namespace(CLONE_NEWNET, is_root=False)
-    for name in (TAP, _HELPER_TAP):
+    for name in (TAP, HELPER_TAP):
         make_tap(name)
         set_queue_length(name, _QUEUE_PACKET_COUNT)
-    make_bridge(_BRIDGE, (TAP, _HELPER_TAP))
+    make_bridge(_BRIDGE, (TAP, HELPER_TAP))
     if likeness:
         name, _, mtu = likeness.partition(":")
         make_tap(name)
@@ -90,7 +91,7 @@ def _become_helper(program: str, path: str, *, held_fd: int, alive_fd: int, keep
         os.dup2(keeper_fd, KEEPER_FD)
         os.closerange(3, KEEPER_FD)
         options = ("--enable-seccomp", f"--api-socket={path}")
-        os.execv(program, [program, *options, str(os.getppid()), _HELPER_TAP])
+        os.execv(program, [program, *options, str(os.getppid()), HELPER_TAP])
     finally:
         os._exit(_FAILED_STATUS)
 

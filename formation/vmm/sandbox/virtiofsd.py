@@ -167,7 +167,7 @@ def serve(argument: str, *, run: str, vm_user: int, place: str, read: list[str],
                 apply_limits()
                 if place:
                     cgroup.join(place)
-                _keep_only(listener.fileno(), failed_fd)
+                keep_only(listener.fileno(), failed_fd)
                 server.enter_sandbox([PROGRAM, *(path for path in read if path.startswith(_LIBRARIES))])
                 server.run(listener.fileno(), failed_fd, usage=usage, library=library)
             except OSError as exc:
@@ -294,7 +294,7 @@ class Server:
             file.write(lines.replace(",", "\n"))
 
 
-def _keep_only(*fds: int) -> None:
+def keep_only(*fds: int) -> None:
     """Close the guard's pipes, so that their readers do not wait for the server. Only stderr stays."""
     null = os.open(os.devnull, os.O_RDWR)
     os.dup2(null, 0)

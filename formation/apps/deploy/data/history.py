@@ -17,7 +17,7 @@ from formation.compose.definition import AppDefinition, ServiceDefinition
 from formation.compose.history import History
 from formation.compose.mapping.grouping.container import with_former_rights
 from formation.compose.network_table import NetworkTable
-from formation.core.app import AppRelease, Outcome, ServiceRelease, is_auxiliary, was_reverted
+from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease, is_auxiliary, was_reverted
 from formation.core.spec import VmSpec
 
 _DIGESTED = re.compile(r".*-[a-z2-7]{6}")
@@ -26,6 +26,12 @@ _DIGESTED = re.compile(r".*-[a-z2-7]{6}")
 def has_run(release: AppRelease) -> bool:
     """Whether services may have been left running as a release defines them."""
     return not was_reverted(release)
+
+
+def runs_on_host(app: AppRecord | None) -> bool:
+    """Whether an app's newest release asks for the host's kernel, unless that was reverted."""
+    releases = list(filter(has_run, app.releases if app else ()))
+    return any(each.spec.is_app_vm and each.spec.on_host for release in releases[-1:] for each in release.services)
 
 
 def history_of(observed: Observed) -> History:
@@ -84,6 +90,7 @@ def _layout_of(observed: Observed) -> History:
         own_vms=frozenset(specs.keys() - containers - held_apart),
         served=frozenset(name for name, spec in specs.items() if spec.guest and spec.guest.shared) - containers,
         former_vms=frozenset(name for name, spec in specs.items() if _was_vm(spec)),
+        is_on_host=runs_on_host(observed.app),
         is_down=bool(releases) and observed.releases[-1].outcome is Outcome.REMOVED,
         nodes_without_app_vms=observed.nodes_without_app_vms or observed.nodes_without_sizing,
     )
@@ -104,9 +111,11 @@ def as_deployed(
 ) -> AppDefinition:
     """Return the app as its earlier releases imply, and with what the caller has changed since loading it."""
     history = dataclasses.replace(history_of(observed), unoffered=unoffered, common=common, obstacles=obstacles or {})
-    if app.with_history is None or history == History():
+    if app.wants_host is not None:
+        history = dataclasses.replace(history, is_on_host=app.wants_host)
+    if app.with_history is None or history == (first := History(is_on_host=app.is_on_host)):
         return app
-    fresh, mapped = app.with_history(History()), app.with_history(history)
+    fresh, mapped = app.with_history(first), app.with_history(history)
     given = {each.name: each for each in app.services}
     loaded = {each.name: each for each in fresh.services}
     services = []

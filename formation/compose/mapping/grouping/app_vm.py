@@ -15,6 +15,9 @@ from formation.compose.mapping.extension import Setting
 from formation.compose.mapping.key_check import EXTENSION
 from formation.compose.mapping.lifecycle import is_job
 from formation.core.model.copies import CopyPolicy
+from formation.core.model.workload.guest import GuestOptions
+from formation.core.model.workload.host.access import HOST_KERNEL
+from formation.core.model.workload.host.on_host import OnHost
 from formation.core.model.workload.member import AppMember
 from formation.core.spec import MEMORY_MIB_MIN, Restart
 from formation.core.spec.merged_settings import COPY_FIELDS, PLACEMENT_KEYS, STRICTEST, merged
@@ -40,7 +43,7 @@ def app_vm_draft(server: Draft, defaults: Mapping[str, Setting]) -> Draft:
     )
 
 
-def define_app_vm(draft: Draft, containers: Sequence[Draft]) -> ServiceDefinition:
+def define_app_vm(draft: Draft, containers: Sequence[Draft], *, is_on_host: bool) -> ServiceDefinition:
     """Return the app VM, once it has the shared volumes. The containers get its placement."""
     if not draft.fields.get("volumes"):
         draft.settings = {key: each for key, each in draft.settings.items() if each.is_default}
@@ -55,7 +58,10 @@ def define_app_vm(draft: Draft, containers: Sequence[Draft]) -> ServiceDefinitio
     for container in containers:
         container.settings = {**container.settings, **placement}
     taken = {*draft.project.section("services"), *draft.project.inactive_services}
-    return app_vm_service(draft.app, draft.node.location, draft.fields, taken=taken)
+    if is_on_host:
+        draft.fields["guest"] = GuestOptions(on_host=OnHost())
+        draft.request_access(draft.node, HOST_KERNEL, "all of the app's containers", is_required=True)
+    return replace(app_vm_service(draft.app, draft.node.location, draft.fields, taken=taken), access=tuple(draft.access))
 
 
 def app_vm_service(app: str, location: Location, fields: Mapping[str, Any], *, taken: Collection[str]) -> ServiceDefinition:
@@ -119,6 +125,9 @@ def _sleep_after_s(containers: Sequence[Draft]) -> int:
     if not (sleepers := [each for each in containers if each.setting("sleep_after")]):
         return 0
     first, node = sleepers[0], sleepers[0].settings["sleep_after"].node
+    if first.is_on_host:
+        first.warn(node, "it does not sleep, because it runs on the host")
+        return 0
     if other := next((each for each in containers if each.fields.get("shares")), None):
         first.warn(node, f"it does not sleep, because {other.name} uses a host directory in the same VM")
         return 0

@@ -65,7 +65,7 @@ def map_container(draft: Draft, *, was_vm: bool) -> ContainerOptions | None:
         unfilled_paths=tuple(draft.unfilled_paths)[:MOUNT_COUNT_MAX],
     )
     options = replace(options, **{NAMESPACE_FIELDS[key]: other.vm_name for key, other in draft.namespaces.items()})
-    if was_vm and not any(draft.node.get(key) for key in _PRIVILEGE_KEYS):
+    if was_vm and not draft.is_on_host and not any(draft.node.get(key) for key in _PRIVILEGE_KEYS):
         return with_former_rights(options)
     return _with_privileges(draft, options)
 
@@ -82,7 +82,8 @@ def _with_privileges(draft: Draft, options: ContainerOptions) -> ContainerOption
             case [name, *_]:
                 draft.findings.no_effect(f"the security_opt {name[:40]}", node.location)
     if draft.node.value_at("privileged"):
-        draft.warn(draft.at("privileged"), "privileged applies only within the app VM, which has no device of the host")
+        if not draft.is_on_host:
+            draft.warn(draft.at("privileged"), "privileged applies only within the app VM, which has no device of the host")
         return replace(options, is_privileged=True)
     return replace(
         options, added_capabilities=_capabilities(draft, "cap_add"), dropped_capabilities=_capabilities(draft, "cap_drop")

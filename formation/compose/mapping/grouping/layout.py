@@ -7,7 +7,7 @@ that applies decides for the whole group:
 2. If a service can only be a container, all are. It is an error if rule 1 applies too.
 3. Services that have a file server keep it. Any others that share are containers.
 4. Replicas get their own VMs, unless they write to a host directory in common.
-5. A deployed service stays where it is.
+5. A deployed service stays where it is, unless its app runs on the host.
 6. A service with VM settings of its own gets its own VM.
 7. Any other service follows its app.
 """
@@ -29,6 +29,7 @@ from formation.compose.mapping.network.lan_options import requires_lan
 from formation.compose.mapping.storage.docker_api import needs_docker_api
 from formation.compose.mapping.storage.volume_uses import Use
 from formation.core.app import SERVICE_COUNT_MAX
+from formation.core.model.workload.host.on_host import OnHost
 from formation.core.spec.merged_settings import PLACEMENT_KEYS, STRICTEST, merged
 from formation.releases import Capability
 
@@ -51,6 +52,8 @@ class Layout:
         """Set each service's `grouping`."""
         if self.stated is not None and self.history.is_down:
             self.history = replace(self.history, containers=frozenset(), own_vms=frozenset(), served=frozenset())
+        if self.history.is_on_host:
+            self.history, self.stated = replace(self.history, own_vms=frozenset(), served=frozenset()), None
         links = [[use.mount.draft for use in uses] for uses in self.shared]
         links += [[draft, *draft.implied_dependencies.values()] for draft in self.drafts]
         groups = connected(self.drafts, links)
@@ -158,6 +161,7 @@ class Layout:
         reasons += [f"it mounts the volumes of {other.name}" for other, _ in draft.volumes_from]
         reasons += [f"it mounts {each.volume.source}" for each in draft.nas_mounts]
         reasons += [f"it uses {each.source}" for each in draft.serial_devices]
+        reasons += ["it uses its host"] if draft.host != OnHost() else []
         reasons += [f"it has {key} hooks" for key in HOOK_KEYS if draft.node.value_at(key)]
         reasons += ["it uses the Docker socket"] if needs_docker_api(draft) else []
         reasons += ["it has an address on the LAN"] if requires_lan(draft) else []

@@ -39,7 +39,9 @@ def map_lan(drafts: Sequence[Draft], everyone: Collection[Draft]) -> None:
     """Set the `lan` of each of `drafts`. `everyone` also has the services that this deployment leaves as they are."""
     holders: dict[str, Draft] = {}
     for draft in drafts:
-        if uses_host_network(draft):
+        if draft.host.shares_network:
+            pass  # It has the host's own addresses.
+        elif uses_host_network(draft):
             _map_host_network(draft, everyone)
         elif (lan_networks(draft) or requires_lan(draft)) and _can_join(draft):
             _map_links(draft)

@@ -35,7 +35,9 @@ def map_ports(draft: Draft) -> None:
     if nodes and (lans := declared_lans(draft)) and len(lans) == len(draft.at("networks").entries):
         draft.warn(draft.at("ports"), "its ports are not published, as in Docker, because it answers at its own address")
         nodes = []
-    if uses_host_network(draft):
+    if draft.host.shares_network:
+        nodes = []
+    elif uses_host_network(draft):
         nodes = [*nodes, *_exposed_ports(draft, nodes)]
     if (entries := _read_entries(draft, nodes)) is None:
         return

@@ -36,7 +36,7 @@ _NO_DESTINATION = re.compile(
 
 def map_reach(draft: Draft) -> None:
     """Request the destinations that the service names. Its guest options must have been mapped."""
-    if is_internal(draft):
+    if is_internal(draft) or draft.host.shares_network:
         return
     hosts: tuple[tuple[str, str], ...] = draft.guest["extra_hosts"]
     found: dict[str, tuple[Node, str]] = {}

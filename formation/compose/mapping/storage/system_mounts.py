@@ -8,6 +8,7 @@ from formation.compose.definition import Omission
 from formation.compose.mapping.host_paths import ZONE_PATHS, HostPath, host_dependency, is_provided, is_video_accelerator
 from formation.compose.mapping.kernel import map_kernel_file
 from formation.compose.mapping.known_images import feature_of_socket
+from formation.compose.mapping.on_host import add_host_device, add_host_mount
 from formation.compose.mapping.storage.docker_api import is_docker_socket
 from formation.compose.mapping.storage.mount import Mount, map_tmpfs
 from formation.compose.mapping.storage.serial import add_serial_device, is_serial
@@ -38,12 +39,16 @@ def map_system_mount(uses: Uses, mount: Mount, source: HostPath) -> bool:
             map_tmpfs(draft, mount.target, mount.node, "exec")
     elif (mount.target == path and is_provided(source.path)) or {path, mount.target} == {"/dev/random", "/dev/urandom"}:
         draft.findings.no_effect(f"the mount of {path}", mount.node.location)
+    elif is_video_accelerator(path) and draft.is_on_host:
+        add_host_device(draft, mount.node, source=path, target=mount.target)
     elif is_video_accelerator(path):
         draft.omit(mount.node, f"{path} is not mounted, so it runs without hardware acceleration for video", omission)
     elif path != "/dev/null" and is_serial(path, mount.target):
         add_serial_device(draft, mount.node, source=path, target=mount.target)
     elif path == "/dev/null":
         draft.files.append(PrivateFile(path=mount.target, content=b""))
+    elif path and draft.is_on_host and host_dependency(source, mount.target):
+        add_host_mount(draft, mount.node, source=path, target=mount.target)
     elif path and (feature := feature_of_socket(draft.image_name, source.path.name)):
         draft.omit(mount.node, f"{path} is not mounted, so it runs without {feature}", omission)
     elif why := host_dependency(source, mount.target):

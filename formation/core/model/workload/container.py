@@ -34,6 +34,11 @@ CONTAINER_COUNT_MAX = 80
 APP_VM_VOLUME_COUNT_MAX = 24
 # Each host directory is a device on the root bus, half of which an app VM leaves free.
 APP_VM_SHARE_COUNT_MAX = 16
+DEFAULT_CAPABILITIES = (
+    *("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "SETGID", "SETUID", "SETPCAP", "NET_BIND_SERVICE", "NET_RAW"),
+    *("SYS_CHROOT", "MKNOD", "AUDIT_WRITE", "SETFCAP"),
+)
+"""Those of every container, as in Docker."""
 # Linux 6.1 has 41.
 CAPABILITY_COUNT_MAX = 64
 # Every node stores the options in the container's record.

@@ -12,6 +12,7 @@ from formation.core.errors import UsageError
 from formation.core.model.guest_path import check_guest_file, check_volume_path, is_at_or_below
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.copied import TREE_DIRECTORY
+from formation.core.model.workload.host.on_host import OnHost
 
 # Every node stores the options in the VM's record.
 HOST_COUNT_MAX = 64
@@ -121,6 +122,7 @@ class GuestOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """Set if and only if the service runs in an app VM."""
     is_offline: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether the service can connect only to the members of its networks, as in Docker's internal networks."""
+    on_host: OnHost | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def writes_to_shared(self) -> bool:
@@ -141,6 +143,11 @@ class GuestOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     def container_fields(self) -> tuple[object, ...]:
         """The same for the fields that came with app VMs."""
         return (self.container, self.is_offline)
+
+    @property
+    def host_fields(self) -> tuple[object, ...]:
+        """The same for the fields that came with apps on the host."""
+        return (self.on_host,)
 
 
 def check_guest_options(options: GuestOptions) -> None:

@@ -7,7 +7,9 @@ only to that owner's other nodes.
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Annotated
 
 import msgspec
@@ -15,16 +17,18 @@ import trio
 
 from formation.api.apps import CHANGE_ACCESS, GET_ACCESS, NodeAccess, ShownAccess
 from formation.core.codec import decode, encode
-from formation.core.errors import DeniedError, FormationError, HostError, UsageError
+from formation.core.errors import ConflictError, DeniedError, FormationError, HostError, UsageError
 from formation.core.ids import NodeId, check_label, public_key_of_account
 from formation.core.linux.private_ranges import own_addresses
 from formation.core.model.workload.host.access import (
     ACCESS_VERB,
+    HOST_KERNEL,
     LAN_ADDRESS,
     PERMISSION_COUNT_MAX,
     Destination,
     allow_command,
-    is_device,
+    is_for_host,
+    is_local,
     is_permission,
     parse_permission,
 )
@@ -70,6 +74,15 @@ class AccessChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """The owner's permit for `access.change` on this node, in base64url. A caller on the unix socket needs none."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Host:
+    """What decides about apps on this host's kernel."""
+
+    why_not: Callable[[], Awaitable[str]]
+    private_paths: Sequence[Path]
+    """The node's keys, socket and data."""
+
+
 class AccessApi:
     """Serves the routes, and the other nodes' requests. `publish` returns once placement can see this node's permissions."""
 
@@ -79,12 +92,13 @@ class AccessApi:
         owners: OwnerSettings,
         access: AllowedAccess,
         lan: LanService,
+        host: Host,
         store: AccessStore,
         keeper: EgressKeeper,
         publish: Callable[[], Awaitable[None]],
     ) -> None:
         self._local, self._owners, self._access, self._lan = local, owners, access, lan
-        self._store, self._keeper, self._publish = store, keeper, publish
+        self._host, self._store, self._keeper, self._publish = host, store, keeper, publish
         local.p2p.serve_requests(PROTOCOL, self._serve, request_size_max_bytes=REQUEST_SIZE_MAX_BYTES)
 
     def routes(self) -> tuple[ApiRoute, ...]:
@@ -109,7 +123,7 @@ class AccessApi:
         return await self._shown(request, Subject(owner=owner, app=request.path["name"]), named)
 
     async def post_access(self, request: RouteRequest) -> ShownAccess:
-        """Allow or withdraw permissions. For an owner of this node, all but devices also apply on its other nodes.
+        """Allow or withdraw permissions. For an owner of this node, most also apply on its other nodes.
 
         Raises:
           UsageError: the body is invalid, or there are too many permissions.
@@ -124,6 +138,8 @@ class AccessApi:
         allow, deny = list(map(parse_permission, body.allow)), list(map(parse_permission, body.deny))
         if request.uid is None:
             self._check_remote(subject, allow, permit)
+        if any(map(is_for_host, allow)):
+            await self._check_host(subject, allow, request.uid)
         # Root can act as the user of a rootless node.
         user = None if request.uid is None else request.uid or os.geteuid()
         await self._store.change(subject.owner, subject.app, allow=allow, deny=deny, is_reset=body.is_reset, user=user)
@@ -131,9 +147,23 @@ class AccessApi:
         behind = self._owners.nodes_behind(body.owner) if body.owner in self._access.owners else ()
         return await self._shown(request, subject, set(behind))
 
+    async def _check_host(self, subject: Subject, allow: list[str], uid: int | None) -> None:
+        """An app's owner controls its runtime, which is root on the host."""
+        name = self._local.settings.name
+        if why := await self._why_not_on_host(subject):
+            raise ConflictError(f"{subject.app} cannot run on the host {name}: {why}", hint="formation up --in-vm")
+        if uid != 0:
+            command = allow_command(subject.app, allow, account=subject.owner)
+            raise DeniedError(f"only root may let {subject.app} run on the host {name}", hint=f"sudo {command}")
+
+    async def _why_not_on_host(self, subject: Subject) -> str:
+        if subject.owner not in self._access.owners:
+            return "the node belongs to another account"
+        return await self._host.why_not()
+
     def _check_remote(self, subject: Subject, allow: list[str], permit: bytes) -> None:
         """A workflow's requests also come in its account's name, but its key cannot sign this permit."""
-        if subject.owner not in self._access.owners or any(map(is_device, allow)):
+        if subject.owner not in self._access.owners or any(map(is_local, allow)):
             command = allow_command(subject.app, allow, account=subject.owner) if allow else "formation app deny"
             message = f"only a user of the machine {self._local.settings.name} may change this access of {subject.app}"
             raise DeniedError(message, hint=f"run this there: {command}")
@@ -158,6 +188,8 @@ class AccessApi:
         return ShownAccess(
             node_id=local.node_id,
             is_local=request.uid is not None,
+            is_root=request.uid == 0,
+            private_paths=[str(each) for each in self._host.private_paths] if request.uid == 0 else [],
             mesh_range=str(local.state.view.ipv4_range() or ""),
             nodes=nodes,
             unknown=failures,
@@ -188,10 +220,10 @@ class AccessApi:
             raise DeniedError("it shows that only to its owner's other nodes", hint="connect to one of those")
         return encode(await self._report(subject))
 
-    async def _obstacles(self) -> dict[str, str]:
+    async def _obstacles(self, subject: Subject) -> dict[str, str]:
         """Return why this node could not honour a permission, by permission. A plan shows that."""
-        obstacle = await self._lan.obstacle()
-        return {} if obstacle is None else {LAN_ADDRESS: str(obstacle)}
+        obstacles = {LAN_ADDRESS: await self._lan.obstacle(), HOST_KERNEL: await self._why_not_on_host(subject)}
+        return {permission: str(why) for permission, why in obstacles.items() if why}
 
     async def _report(self, subject: Subject) -> NodeAccess:
         local, problem = self._local, ""
@@ -211,7 +243,7 @@ class AccessApi:
             denied=self._store.denied(subject.owner, subject.app),
             vm_reach=list(filter(is_permission, reach)),
             addresses=list(own_addresses()[:ADDRESS_COUNT_MAX]) if allowed else [],
-            obstacles=await self._obstacles(),
+            obstacles=await self._obstacles(subject),
             blocked=await self._keeper.blocked(vms),
             problem=problem,
         )

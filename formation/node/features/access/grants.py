@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from formation.core.errors import ConflictError, UsageError
-from formation.core.model.workload.host.access import PERMISSION_COUNT_MAX, is_covered, is_device, is_permission
+from formation.core.model.workload.host.access import PERMISSION_COUNT_MAX, is_covered, is_local, is_permission
 
 _LIMIT = msgspec.Meta(max_length=PERMISSION_COUNT_MAX)
 
@@ -51,7 +51,7 @@ def read_shared(value: bytes) -> Grant:
         grant = understood(msgspec.json.decode(value, type=Grant))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return Grant()
-    return replace(grant, allowed={each: None for each in grant.allowed if not is_device(each)})
+    return replace(grant, allowed={each: None for each in grant.allowed if not is_local(each)})
 
 
 def understood(grant: Grant) -> Grant:

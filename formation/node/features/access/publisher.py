@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import trio
 
 from formation.core.errors import FormationError
-from formation.core.model.workload.host.access import is_device
+from formation.core.model.workload.host.access import is_local
 from formation.core.spec.access import is_advertised
 from formation.net.access import AllowedAccess
 from formation.node.owner.settings import OwnerSettings
@@ -52,7 +52,7 @@ class AccessPublisher:
 
     def _is_known(self, owner: str, app: str) -> bool:
         local = self.local
-        is_shared = owner in self.access.owners and not all(map(is_device, self.access.by_app[owner, app]))
+        is_shared = owner in self.access.owners and not all(map(is_local, self.access.by_app[owner, app]))
         others = filter(local.is_live_member, self.owners.nodes(owner) if is_shared else [])
         nodes = filter(None, map(local.state.view.node, {local.node_id, *others}))
         return all(is_advertised(node.labels, owner, app) for node in nodes if Capability.APP_ACCESS.is_in(node.version))

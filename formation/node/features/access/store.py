@@ -2,7 +2,7 @@
 
 Rules:
 1. An app of one of this node's owners has its grant among the `OwnerSettings`, so it applies on all of that owner's nodes.
-2. A device, and anything for another account's app, is in `access.json`, and applies only here.
+2. A device, the host's kernel, and anything for another account's app, is in `access.json`, and applies only here.
 3. Nothing in the replicated state grants access, so no release, role, delegation or workflow can.
 4. A grant ends when its app's record is removed.
 """
@@ -22,7 +22,7 @@ from formation.core.event.apps import AppRemoved
 from formation.core.files.atomic_write import disk_errors, replace_durably
 from formation.core.files.formats import UnreadableFileError, encode_file, read_list
 from formation.core.model.saved_settings import SavedSettings
-from formation.core.model.workload.host.access import is_device
+from formation.core.model.workload.host.access import is_local
 from formation.net.access import AllowedAccess
 from formation.node.features.access.grants import Grant, read_shared, understood, with_allowed, with_denied
 from formation.node.owner.entries import Kind
@@ -63,7 +63,7 @@ class AccessStore:
             self._here = {(each.owner, each.app): understood(each.grant) for each in stored}
         except UnreadableFileError as exc:
             self._unreadable = exc
-        owners.on_change = self._refresh
+        owners.on_change, access.owner_nodes = self._refresh, owners.nodes
         self._refresh()
 
     def problems(self) -> Iterator[Problem]:
@@ -94,7 +94,7 @@ class AccessStore:
         async with self._lock:
             key, is_owner = (owner, app), owner in self._access.owners
             shared, here = (Grant(), Grant()) if is_reset else self._grants(key)
-            shareable = [each for each in allow if is_owner and not is_device(each)]
+            shareable = [each for each in allow if is_owner and not is_local(each)]
             here = with_allowed(with_denied(here, deny), [each for each in allow if each not in shareable], user=user)
             if is_owner:
                 await self._store_shared(key, with_allowed(with_denied(shared, deny), shareable, user=None))

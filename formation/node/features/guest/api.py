@@ -139,7 +139,7 @@ class GuestApi:
         vm = self._guest(request, kind)
         stack = AsyncExitStack()
         wanted = AttachRequest(kind, 0, True, request.permit)
-        serve = await stack.enter_async_context(self._attach.open_program(vm, wanted, request.account_id))
+        serve = await stack.enter_async_context(self._attach.open_program(vm, wanted, request.account_id, uid=request.uid))
 
         async def job(send: SendBytes) -> None:
             async with stack:

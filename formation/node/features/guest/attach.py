@@ -64,6 +64,7 @@ from formation.p2p.transport import ByteStream
 from formation.p2p.wire.rpc import printable
 from formation.vmm.guest.console import ConsoleStream
 from formation.vmm.guest.run_log import CHUNK_SIZE_MAX_BYTES as RUN_CHUNK_SIZE_MAX_BYTES
+from formation.vmm.hypervisor.interface import is_on_host
 from formation.vmm.lifecycle.jobs import JobRunner
 from formation.vmm.lifecycle.sleeper import WAIT_S_MAX as WAKE_S_MAX
 from formation.vmm.service.guest_access import GuestAccess
@@ -171,16 +172,17 @@ class Attach:
 
     @asynccontextmanager
     async def open_program(
-        self, vm: VmRecord, request: AttachRequest, account_id: str
+        self, vm: VmRecord, request: AttachRequest, account_id: str, *, uid: int | None = None
     ) -> AsyncIterator[Callable[[ByteStream], Awaitable[None]]]:
         """Yield a function that serves one exec session in the guest over a given stream. Raises the same errors as `open`.
 
         Args:
           account_id: the signer of the HTTP request; empty on this node's own socket.
+          uid: the user on that socket.
         """
         stream = await self._reach(vm, request)
         if stream is None:
-            async with self._program_here(vm, request, account_id) as serve:
+            async with self._program_here(vm, request, account_id, uid=uid) as serve:
                 yield serve
             return
         async with aclosing(stream):
@@ -226,12 +228,18 @@ class Attach:
 
     @asynccontextmanager
     async def _program_here(
-        self, vm: VmRecord, request: AttachRequest, account_id: str, *, only_probes: bool = False
+        self, vm: VmRecord, request: AttachRequest, account_id: str, *, uid: int | None = None, only_probes: bool = False
     ) -> AsyncIterator[Callable[[ByteStream], Awaitable[None]]]:
         if request.kind == "exec":
             # Outside its container, a program is root in the whole app VM, and could read the volumes of other services.
             is_confined = bool(account_id) and not may_operate_app_vm(self._local, vm, account_id)
             async with self._awake(vm):
+                # On the host, it is root of the machine.
+                if (uid or account_id not in ("", vm.owner)) and is_on_host(self._guests.require(vm.vm_id)):
+                    if vm.spec.is_app_vm:
+                        message = f"{vm_title(vm.spec.name)} runs on the host, so only root and its owner may enter it"
+                        raise DeniedError(message, hint="run the command in one of its services")
+                    is_confined = True
                 yield partial(
                     serve_session, self._guests.guest_agent(vm.vm_id), is_confined=is_confined, only_probes=only_probes
                 )

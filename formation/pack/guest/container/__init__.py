@@ -12,6 +12,7 @@ down. crun runs the service on that root, but without the sub-guest's own mounts
 | `keeper.c`, `archive.c` | the process that starts a sub-guest, and removes what it leaves |
 | `root.c`, `restore.c`, `volumes.c`, `tmpfs.c` | a sub-guest's root and mounts |
 | `crun.c`, `oci.py`, `seccomp.py` | the call of crun, and its configuration |
+| `host_access.py` | what a container on the host has of it |
 | `launch.c` | `agent launch`, the first program in a container |
 | `join.c`, `hooks.c` | further programs in a running container |
 | `docker_socket.c` | the Docker socket, and its relay to the node |
@@ -27,6 +28,7 @@ Besides the files of a plain guest, the archive has these below `/formation/cont
 | `oci`, `oci_process`, `oci_linux` | the members of crun's configuration that the host knows |
 | `capabilities`, `seccomp`, `no_new_privileges` | the same restrictions for `join.c` |
 | `docker_id` | its id in the Docker API, if it has the socket |
+| `host_pids`, `host_network` | whether it joins those namespaces of the host |
 | `terminal` | whether the service has a terminal |
 | `post_start.N`, `pre_stop.N` | hooks, as payloads of a START frame |
 
@@ -39,6 +41,9 @@ import stat
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+import msgspec
+from msgspec import UNSET
+
 from formation.core.model.guest_exec import Program, start_payload
 from formation.core.model.workload.container import SHARES_DIRECTORY, ContainerOptions, Hook, docker_id
 from formation.core.model.workload.copied import hidden_path
@@ -47,6 +52,7 @@ from formation.core.model.workload.host.attached import NasMount
 from formation.pack.fs.cpio import CpioEntry, character_device, directory, regular_file, symbolic_link, with_parents, write_cpio
 from formation.pack.guest import VmGuestConfig, access_of, config_entries, encode_list
 from formation.pack.guest.container.attached import serial_entries
+from formation.pack.guest.container.host_access import HostView
 from formation.pack.guest.container.oci import oci_values
 from formation.pack.manifest import ImageManifest
 
@@ -54,30 +60,63 @@ from formation.pack.manifest import ImageManifest
 _DEVICES = {"null": (1, 3), "zero": (1, 5), "random": (1, 8), "urandom": (1, 9), "tty": (5, 0), "fuse": (10, 229)}
 # Flags of a START frame that only the guest uses; see begin.c.
 _IS_PRIVILEGED, _IS_HOOK = 4, 8
+_LIBRARY_PATH = "LD_LIBRARY_PATH"
 
 
-def container_cpio(config: VmGuestConfig, image: ImageManifest, *, layer_serials: Sequence[str]) -> bytes:
+def container_cpio(
+    config: VmGuestConfig, image: ImageManifest, *, layer_serials: Sequence[str], host: HostView | None = None
+) -> bytes:
     """Return the archive for `GuestContainers.start`. Raises UsageError for an invalid setting.
 
     Args:
       config: its `hostname` is the name by which other containers refer to this one.
       layer_serials: those of the image's plugged layers, lowest first.
+      host: set if the app runs on the host.
     """
+    config = config if host is None else _on_host(config, image, host)
     options = config.options
     assert options is not None
     assert isinstance(options.container, ContainerOptions)
     assert len(layer_serials) == len(image.layers)
     # A copied path finds its volume among these.
     config = replace(config, volumes=tuple((mount.volume, mount.path, False) for mount in options.shared))
-    values = _container_values(config, options, options.container) | oci_values(config, options, image.architecture)
+    values = _container_values(config, options, options.container) | oci_values(config, options, image.architecture, host)
+    is_in_host_network = host is not None and "host_network" in values
     entries = [
         *config_entries(config, image, layer_serials=layer_serials),
         regular_file("formation/vm/volumes", _volume_list(options, options.container), 0o600),
         *(regular_file(f"formation/container/{name}", data, 0o600) for name, data in values.items()),
+        *(_host_network_entries(host.resolver) if host and is_in_host_network else ()),
         *_runtime_entries(options.container),
         *serial_entries(config.vm_id, options.container.serial_devices),
     ]
     return write_cpio(with_parents(entries))
+
+
+def _on_host(config: VmGuestConfig, image: ImageManifest, host: HostView) -> VmGuestConfig:
+    options = config.options
+    assert options is not None
+    assert options.container is not UNSET
+    own = {each.key: each.value for each in image.config.env} | dict(config.env)
+    env = {name: value for name, value in host.env.items() if name not in own}
+    if host.library_directories:
+        env[_LIBRARY_PATH] = ":".join(filter(None, dict.fromkeys((own.get(_LIBRARY_PATH), *host.library_directories))))
+    if options.on_host and options.on_host.shares_network:
+        config = replace(config, mesh=None, mesh_ipv4=None, address="")
+        options = msgspec.structs.replace(options, hostname=options.hostname or host.hostname)
+    # A hook gets no more than its container is allowed.
+    hooks = {
+        kind: tuple(msgspec.structs.replace(each, is_privileged=False) for each in getattr(config, kind))
+        for kind in ("post_start", "pre_stop")
+    }
+    options = msgspec.structs.replace(options, groups=(*options.groups, *host.groups))
+    return replace(config, is_on_host=True, options=options, env={**config.env, **env}, **hooks)  # type: ignore[arg-type]
+
+
+def _host_network_entries(resolver: bytes) -> Iterator[CpioEntry]:
+    """In a namespace of the app, the runtime writes these."""
+    for name, data in (("dns", resolver), ("hostname_address", b"127.0.0.1\n"), ("unpublished", b"")):
+        yield regular_file(f"formation/vm/{name}", data, 0o644)
 
 
 def _container_values(config: VmGuestConfig, options: GuestOptions, container: ContainerOptions) -> dict[str, bytes]:
@@ -94,6 +133,10 @@ def _container_values(config: VmGuestConfig, options: GuestOptions, container: C
         values["pid_of"] = container.pid_of.encode()
     if container.ipc_of and not config.is_in_maintenance:
         values["ipc_of"] = container.ipc_of.encode()
+    if config.is_on_host and options.on_host and options.on_host.shares_pids:
+        values["host_pids"] = b""
+    if config.is_on_host and options.on_host and options.on_host.shares_network:
+        values["host_network"] = b""
     if container.docker_sockets:
         values["docker_id"] = docker_id(config.vm_id).encode()
     if container.has_terminal:

@@ -34,7 +34,7 @@ static size_t field_of(const char *header, enum field field) {
 static bool create(const char *header, const char *name) {
     char data[PATH_MAX];
     size_t mode = field_of(header, MODE), size = field_of(header, FILE_SIZE);
-    if (S_ISDIR(mode)) return !mkdir(name, mode);
+    if (S_ISDIR(mode)) return !mkdir(name, mode) || errno == EEXIST;
     if (S_ISLNK(mode)) return receive(data, size) && !symlink(strndup(data, size), name);
     if (!S_ISREG(mode)) return !mknod(name, mode, makedev(field_of(header, DEVICE_MAJOR), field_of(header, DEVICE_MINOR)));
 

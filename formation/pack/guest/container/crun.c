@@ -16,6 +16,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "../on_host/on_host.h"
 #include "container.h"
 
 #define BUNDLE "/mnt"
@@ -106,12 +107,13 @@ _Noreturn void execute_with_crun(const struct identity *who, const struct comman
         "run", "--detach", "--no-new-keyring", "--preserve-fds=1", "--pid-file=" PID_FILE, "container", NULL,
     };
     const char *configuration = describe_container(who);
+    char *variables[] = {is_on_host() ? "LD_PRELOAD=" CRUN "/preload.so" : NULL, NULL};
     reset_signals();
     set_oom_score("0");
     /* An emulator translates code again for each address that it runs at. `agent launch` restores the randomisation. */
     personality(ADDR_NO_RANDOMIZE);
     if (pass_descriptors(command) && leave_root() && write_text("config.json", configuration))
-        execve(CRUN "/loader", arguments, (char *[]){NULL});
+        execve(CRUN "/loader", arguments, variables);
     dprintf(2, "formation: cannot run crun: %s\n", strerror(errno));
     _exit(126);
 }

@@ -11,7 +11,6 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/prctl.h>
 #include <sys/stat.h>
 #include <sys/wait.h>
 #include <unistd.h>
@@ -102,6 +101,10 @@ static bool create_namespace(int kind) {
 /* A process can join only a PID namespace below its own, so the whole sub-guest lives in that of the owner's sub-guest. */
 static bool choose_pid_namespace(void) {
     const char *name = read_setting(id, "pid_of", &(size_t){0});
+    if (read_setting(id, "host_pids", &(size_t){0})) {
+        shared_pid_namespace = "/proc/self/ns/pid";
+        return true;
+    }
     if (!name) return create_namespace(CLONE_NEWPID);
     const char *owner = await_owner(name);
     if (!owner) return false;
@@ -127,6 +130,7 @@ static bool choose_ipc_namespace(int *shm) {
 
 /* Many services need the internet when they start. After the timeout, one starts without it. */
 static bool await_network(void) {
+    if (read_setting(id, "host_network", &(size_t){0})) return true;
     const char *why = join_guard(id);
     if (why) puts(why);
     for (int64_t until_ms = now_ms() + OWNER_TIMEOUT_MS; !why && awaits_tunnel() && now_ms() < until_ms;)
@@ -140,7 +144,6 @@ static bool await_network(void) {
 static int run_sub_guest(void) {
     int shm = -1;
     sigset_t pending;
-    prctl(PR_SET_CHILD_SUBREAPER, 1);
     if (!choose_ipc_namespace(&shm) || !enter_sub_guest(id, shm)) return 1;
     sigpending(&pending);
     return sigismember(&pending, SIGTERM) ? 0 : supervise();

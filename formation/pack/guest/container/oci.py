@@ -13,11 +13,12 @@ import msgspec
 
 from formation.core.errors import UsageError
 from formation.core.linux.architecture import Architecture
-from formation.core.model.workload.container import ContainerOptions
+from formation.core.model.workload.container import DEFAULT_CAPABILITIES, ContainerOptions
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.units import MIB
 from formation.pack.guest import VmGuestConfig, cpu_max
 from formation.pack.guest.container.attached import SERIAL_MAJOR, serial_minor
+from formation.pack.guest.container.host_access import HOST_MOUNTS, DeviceFile, DeviceRule, HostView, mount_name
 from formation.pack.guest.container.seccomp import seccomp_filter
 
 CAPABILITIES = (
@@ -28,12 +29,13 @@ CAPABILITIES = (
     *("WAKE_ALARM", "BLOCK_SUSPEND", "AUDIT_READ", "PERFMON", "BPF", "CHECKPOINT_RESTORE"),
 )
 """In the order of Linux's numbers for them."""
-_DEFAULT_CAPABILITIES = (
-    *("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "SETGID", "SETUID", "SETPCAP", "NET_BIND_SERVICE", "NET_RAW"),
-    *("SYS_CHROOT", "MKNOD", "AUDIT_WRITE", "SETFCAP"),
-)
 _ALL = "ALL"
 _MASKED_PATHS = ("/proc/acpi", "/proc/kcore", "/proc/keys", "/proc/timer_list", "/sys/firmware")
+# The rest of Docker's list. A guest has nothing to hide there.
+_MASKED_ON_HOST = (
+    *("/proc/asound", "/proc/interrupts", "/proc/latency_stats", "/proc/timer_stats", "/proc/sched_debug", "/proc/scsi"),
+    "/sys/devices/virtual/powercap",
+)
 _READ_ONLY_PATHS = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
 # As in container.h.
 _ROOT, _OWN_DEV, _TOOLS = "/run/formation/newroot", "/run/formation/dev", "/run/formation/crun/tools"
@@ -49,25 +51,32 @@ _UNLIMITED = 2**64 - 1
 _OPEN_FILE_COUNT_MAX = 1024 * 1024
 
 
-def oci_values(config: VmGuestConfig, options: GuestOptions, architecture: Architecture) -> dict[str, bytes]:
+def oci_values(
+    config: VmGuestConfig, options: GuestOptions, architecture: Architecture, host: HostView | None = None
+) -> dict[str, bytes]:
     """Return the files that restrict a container, by name. Raises UsageError for an unknown capability."""
     container = options.container or ContainerOptions()
     capabilities = capabilities_of(container)
+    if host is not None:
+        capabilities = frozenset(name for name in capabilities if host.capability_mask >> CAPABILITIES.index(name) & 1)
     ports = {each.path: serial_minor(config.vm_id, each.source) for each in container.serial_devices}
     root = {"path": _ROOT, "readonly": options.is_root_read_only}
-    top: dict[str, object] = {"ociVersion": "1.0.2", "root": root, "mounts": _mounts(container, ports)}
+    own_mounts = [] if host is None else _host_mounts(host, config.hostname)
+    mounts = _mounts(container, ports, own_mounts, has_all_devices=container.is_privileged and host is None)
+    linux = _linux(container, ports, cpu_limit_millis=config.cpu_limit_millis, host=host)
+    top: dict[str, object] = {"ociVersion": "1.0.2", "root": root, "mounts": mounts}
     values = {"capabilities": b"%x" % sum(1 << CAPABILITIES.index(name) for name in capabilities)}
     if container.has_seccomp and not container.is_privileged:
         values["seccomp"] = seccomp_filter(architecture, capabilities)
         top["annotations"] = {"run.oci.seccomp_bpf_data": base64.b64encode(values["seccomp"]).decode()}
     if not container.may_gain_privileges:
         values["no_new_privileges"] = b""
-    if container.needs_modules:
+    if container.needs_modules and host is None:
         values["modules"] = " ".join(names for needed, names in _PRELOADED.items() if needed in capabilities).encode()
     return values | {
         "oci": _members(top),
-        "oci_process": _members(_process(options, container, capabilities)),
-        "oci_linux": _members(_linux(container, ports, cpu_limit_millis=config.cpu_limit_millis)),
+        "oci_process": _members(_process(options, container, capabilities, host.hard_limits if host else {})),
+        "oci_linux": _members(linux),
     }
 
 
@@ -80,10 +89,12 @@ def capabilities_of(container: ContainerOptions) -> frozenset[str]:
         return frozenset(CAPABILITIES)
     if _ALL in added:
         return frozenset(CAPABILITIES) - dropped
-    return added if _ALL in dropped else (frozenset(_DEFAULT_CAPABILITIES) - dropped) | added
+    return added if _ALL in dropped else (frozenset(DEFAULT_CAPABILITIES) - dropped) | added
 
 
-def _process(options: GuestOptions, container: ContainerOptions, capabilities: Collection[str]) -> dict[str, object]:
+def _process(
+    options: GuestOptions, container: ContainerOptions, capabilities: Collection[str], ceilings: Mapping[str, int]
+) -> dict[str, object]:
     names = [f"CAP_{name}" for name in sorted(capabilities)]
     limits = {"nproc": (-1, -1)} | {name: (soft, hard) for name, soft, hard in options.ulimits or ()}
     return {
@@ -94,18 +105,20 @@ def _process(options: GuestOptions, container: ContainerOptions, capabilities: C
         "capabilities": {"bounding": names, "effective": names, "permitted": names},
         "noNewPrivileges": not container.may_gain_privileges,
         "rlimits": [
-            {"type": f"RLIMIT_{name.upper()}", "soft": _limit(name, soft), "hard": _limit(name, hard)}
+            {"type": f"RLIMIT_{name.upper()}", "soft": _limit(name, soft, ceilings), "hard": _limit(name, hard, ceilings)}
             for name, (soft, hard) in limits.items()
         ],
     }
 
 
-def _limit(name: str, value: int) -> int:
-    ceiling = _OPEN_FILE_COUNT_MAX if name == "nofile" else _UNLIMITED
+def _limit(name: str, value: int, ceilings: Mapping[str, int]) -> int:
+    ceiling = min(_OPEN_FILE_COUNT_MAX if name == "nofile" else _UNLIMITED, ceilings.get(name, _UNLIMITED))
     return ceiling if value < 0 else min(value, ceiling)
 
 
-def _linux(container: ContainerOptions, ports: Mapping[str, int], *, cpu_limit_millis: int) -> dict[str, object]:
+def _linux(
+    container: ContainerOptions, ports: Mapping[str, int], *, cpu_limit_millis: int, host: HostView | None
+) -> dict[str, object]:
     limits = {}
     if container.memory_limit_mib:
         limits["memory.max"] = str(container.memory_limit_mib * MIB)
@@ -115,31 +128,61 @@ def _linux(container: ContainerOptions, ports: Mapping[str, int], *, cpu_limit_m
         limits["cpu.max"] = cpu_max(cpu_limit_millis)
     files = container.kernel_files.items()
     devices = [{"path": path, "fileMode": 0o666, **_DEVICES[name]} for path, name in files if name in _DEVICES]
+    if host is not None:
+        limits = {name: value for name, value in limits.items() if name.partition(".")[0] in host.controllers}
+        devices = [] if "/dev" in host.mounts else list({each.path: _device(each) for each in host.devices}.values())
     if container.is_privileged:
         return {"resources": {"unified": limits}, "devices": devices}
     # crun adds the devices that every container may use. Some VPN clients create their own device file.
-    allowed = [{"allow": True, "access": "rwm", **device} for device in _DEVICES.values() if container.needs_modules]
+    own = _DEVICES.values() if host is None else [_DEVICES["tun"]]
+    allowed = [{"allow": True, "access": "rwm", **device} for device in own if container.needs_modules]
+    allowed += [] if host is None else map(_rule, (*host.rules, *(each.rule for each in host.devices)))
     allowed += [{"allow": True, "access": "rw", "type": "c", "major": SERIAL_MAJOR, "minor": each} for each in ports.values()]
     resources = {"unified": limits, "devices": [{"allow": False, "access": "rwm"}, *allowed]}
-    return {"resources": resources, "devices": devices, "maskedPaths": _MASKED_PATHS, "readonlyPaths": _READ_ONLY_PATHS}
+    masked = _MASKED_PATHS if host is None else (*_MASKED_PATHS, *_MASKED_ON_HOST)
+    return {"resources": resources, "devices": devices, "maskedPaths": masked, "readonlyPaths": _READ_ONLY_PATHS}
 
 
-def _mounts(container: ContainerOptions, ports: Mapping[str, int]) -> list[dict[str, object]]:
+def _rule(rule: DeviceRule) -> dict[str, object]:
+    numbers = {name: number for name, number in (("major", rule.major), ("minor", rule.minor)) if number is not None}
+    return {"allow": True, "access": rule.access, "type": rule.kind, **numbers}
+
+
+def _device(file: DeviceFile) -> dict[str, object]:
+    numbers = {"type": file.rule.kind, "major": file.rule.major, "minor": file.rule.minor}
+    return {"path": file.path, **numbers, "fileMode": file.mode, "uid": file.uid, "gid": file.gid}
+
+
+def _host_mounts(host: HostView, service: str) -> list[dict[str, object]]:
+    return [
+        _mount(path, "tmpfs", "tmpfs", "ro", "mode=755")
+        if source is None
+        else _mount(path, "bind", f"{HOST_MOUNTS}/{mount_name(service, path)}", "rbind", "ro", "nosuid", "rslave")
+        for path, source in sorted(host.mounts.items())
+    ]
+
+
+def _mounts(
+    container: ContainerOptions, ports: Mapping[str, int], of_host: list[dict[str, object]], *, has_all_devices: bool
+) -> list[dict[str, object]]:
     inert = ("nosuid", "noexec", "nodev")
     # crun replaces the flags of what it binds.
     shm_flags = ("nosuid", "nodev") if "exec" in container.tmpfs_options.get(_SHM, "").split(",") else inert
-    if container.is_privileged:
-        access, devices = "rw", _mount("/dev", "bind", "/dev", "bind")
-    else:
-        access, devices = "ro", _mount("/dev", "tmpfs", "tmpfs", "nosuid", "mode=755", "size=65536k")
+    access = "rw" if container.is_privileged else "ro"
+    devices = _mount("/dev", "tmpfs", "tmpfs", "nosuid", "mode=755", "size=65536k")
+    host_dev = [each for each in of_host if each["destination"] == "/dev"]
+    if host_dev or has_all_devices:
+        devices = host_dev[0] if host_dev else _mount("/dev", "bind", "/dev", "bind")
     return [
         _mount("/proc", "proc", "proc", *inert),
         devices,
         _mount("/dev/pts", "bind", f"{_OWN_DEV}/pts", "bind", "nosuid", "noexec"),
         _mount(_SHM, "bind", f"{_OWN_DEV}/shm", "rbind", *shm_flags),
-        _mount("/dev/mqueue", "mqueue", "mqueue", *inert),
+        # The host's /dev is read-only, and may lack the directory.
+        *([] if host_dev else [_mount("/dev/mqueue", "mqueue", "mqueue", *inert)]),
         _mount("/sys", "sysfs", "sysfs", *inert, access),
         _mount("/sys/fs/cgroup", "cgroup", "cgroup", *inert, access),
+        *(each for each in of_host if each["destination"] != "/dev"),
         _mount("/run/formation", "bind", _TOOLS, "rbind", "ro"),
         *(_mount(path, "bind", f"{_OWN_DEV}/serial-{minor}", "bind") for path, minor in ports.items()),
         *(_mount(path, "bind", _MODULES, "bind", "ro") for path, name in container.kernel_files.items() if name == "modules"),

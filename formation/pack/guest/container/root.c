@@ -19,6 +19,7 @@
 #include "../attached/attached.h"
 #include "../net/router.h"
 #include "../net/vpn/vpn.h"
+#include "../on_host/on_host.h"
 #include "container.h"
 
 enum {
@@ -45,7 +46,8 @@ static const char *isolate(const char *id) {
     if (!write_text(formatted(CGROUPS "/%s/runtime/cgroup.procs", id), "0")) return failure_of("cannot enter", "its cgroup");
     const char *why = enter_container_network(id);
     if (why) return why;
-    bool is_isolated = !unshare(CLONE_NEWNS | CLONE_NEWUTS) && !mount(NULL, "/", NULL, MS_REC | MS_PRIVATE, NULL);
+    /* A disk that the host unmounts must not stay mounted here. */
+    bool is_isolated = !unshare(CLONE_NEWNS | CLONE_NEWUTS) && !mount(NULL, "/", NULL, MS_REC | MS_SLAVE, NULL);
     return is_isolated && bind_mount(runtime, runtime) && !chdir(runtime) ? NULL : failure_of("cannot create", "its namespaces");
 }
 
@@ -70,10 +72,18 @@ static const char *take_sources(void) {
     return NULL;
 }
 
+/* Replace anything but a directory, above all a link. */
+static bool ensure_directory(const char *path) {
+    struct stat status;
+    if (!lstat(path, &status) && S_ISDIR(status.st_mode)) return true;
+    unlink(path);
+    return !mkdir(path, 0755);
+}
+
 static const char *mount_runtime(const char *id) {
     const char *disk = formatted(UPPER_LAYERS "/%s", id);
     mkdir(UPPER_LAYERS, 0700);
-    if (mkdir(disk, 0755) && errno != EEXIST) return write_failure(disk);
+    if (!ensure_directory(UPPER_LAYERS) || !ensure_directory(disk)) return write_failure(disk);
     bool is_mounted = bind_mount(disk, "disk") && bind_mount(TOOLS "/base", "base") && bind_mount(RUNTIME "/ssh", "ssh")
                       && bind_mount(formatted(CGROUPS "/%s", id), "formation/cgroup")
                       && bind_read_only("formation/container", "formation/container");
@@ -99,7 +109,7 @@ static const char *prepare_upper_layer(void) {
     if (!remove_tree(is_discarded ? "disk/upper" : "disk/upper/run")) return failure_of("cannot empty", "the root");
     remove_tree("disk/runs");
     for (const char *const *path = (const char *[]){"disk/upper", "disk/work", NULL}; *path; path++)
-        if (mkdir(*path, 0755) && errno != EEXIST) return write_failure(*path);
+        if (!ensure_directory(*path)) return write_failure(*path);
     return NULL;
 }
 
@@ -120,14 +130,6 @@ static const char *mount_root(void) {
     return mount("overlay", CONTAINER_ROOT, "overlay", MS_NODEV, options) ? failure_of("cannot stack", "the root") : NULL;
 }
 
-/* Replace anything but a directory, above all a link. */
-static bool ensure_directory(const char *path) {
-    struct stat status;
-    if (!lstat(path, &status) && S_ISDIR(status.st_mode)) return true;
-    unlink(path);
-    return !mkdir(path, 0755);
-}
-
 static const char *change_root(void) {
     for (const char *const *path = (const char *[]){"/dev", "/proc", "/sys", "/run", RUNTIME, NULL}; *path; path++)
         if (!ensure_directory(formatted(CONTAINER_ROOT "%s", *path))) return write_failure(*path);
@@ -142,7 +144,7 @@ static const char *change_root(void) {
 /* ---- in the root */
 
 static const char *mount_system(int shm) {
-    if (mount("proc", "/proc", "proc", INERT, NULL)) return failure_of("cannot mount", "/proc");
+    if (!mount_proc()) return failure_of("cannot mount", "/proc");
     if (!bind_mount(RUNTIME "/dev", "/dev") || mount("devpts", "/dev/pts", "devpts", MS_NOEXEC, "gid=5,mode=620,ptmxmode=666"))
         return failure_of("cannot mount", "/dev");
     if (shm < 0 ? mount("tmpfs", "/dev/shm", "tmpfs", INERT, "mode=1777,size=64m")

@@ -45,6 +45,7 @@ _CLONE3 = (435, 435, 435, 435)
 _PERSONALITY = (135, 136, 92, 136)
 _SOCKET = (41, 359, 198, 281)
 _NEW_NAMESPACES = 0x7E02_0000
+_X32 = 0x4000_0000
 _AF_VSOCK = 40
 _ALLOWED_PERSONALITIES = (0, 8, 0x2_0000, 0x2_0008, 0xFFFF_FFFF)
 
@@ -65,6 +66,8 @@ def seccomp_filter(architecture: Architecture, capabilities: Collection[str]) ->
 
 def _rules(column: int, capabilities: Collection[str]) -> Iterator[_Step]:
     yield _LOAD_CALL
+    # A host's kernel may also know every call under a number of x32.
+    yield from _when_any_bit(_X32, _ENOSYS)
     for numbers, allowing in _DENIED.values():
         if not any(name in capabilities for name in allowing):
             yield from _when(numbers[column], _EPERM)

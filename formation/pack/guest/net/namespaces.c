@@ -8,6 +8,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <net/if.h>
+#include <sched.h>
 #include <signal.h>
 #include <spawn.h>
 #include <stdio.h>
@@ -18,6 +19,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "../on_host/on_host.h"
 #include "dns.h"
 #include "lan/lan.h"
 #include "netlink.h"
@@ -135,6 +137,7 @@ bool create_namespace(unsigned number, const char *node) {
         return false;
     if (!write_text(in_home(NAMESPACE_FILE), "") || !visit_new_namespace(number)) return false;
     if (mount("/proc/self/ns/net", in_home(NAMESPACE_FILE), NULL, MS_BIND, NULL)) return false;
+    reset_network_settings();
     for (size_t i = 0; i < sizeof SETTINGS / sizeof *SETTINGS; i++) write_text(SETTINGS[i][0], SETTINGS[i][1]);
     raise_interface("lo");
     for (const struct pair *pair = PAIRS; pair < end; pair++) create_pair(pair, number);
@@ -204,7 +207,15 @@ struct membership find_membership(const char *id) {
     return membership;
 }
 
+static const char *enter_host_network(void) {
+    int host = open(HOST_MOUNTS "/network", O_RDONLY | O_CLOEXEC);
+    const char *why = setns(host, CLONE_NEWNET) ? failure_of("cannot enter", "the host's network") : NULL;
+    shut(&host);
+    return why;
+}
+
 const char *enter_container_network(const char *id) {
+    if (is_in_host_network()) return enter_host_network();
     const char *why = NULL;
     int lock = lock_namespaces();
     struct membership own = find_membership(id);

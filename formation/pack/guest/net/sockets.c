@@ -8,6 +8,7 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
+#include "../on_host/on_host.h"
 #include "sockets.h"
 
 enum {
@@ -94,7 +95,7 @@ void visit_sockets(void (*visit)(int fd)) {
     for (struct dirent *entry; (entry = readdir(directory));) {
         pid_t pid = atoi(entry->d_name);
         /* Kernel threads, which are most of the list, have no session. */
-        if (pid > 0 && getsid(pid) > 0) visit_process(pid, visit);
+        if (pid > 0 && (is_on_host() ? is_own_process(pid) : getsid(pid) > 0)) visit_process(pid, visit);
     }
     closedir(directory);
 }

@@ -17,7 +17,7 @@
 #include <sys/ioctl.h>
 #include <unistd.h>
 
-#include "../agent.h"
+#include "../on_host/on_host.h"
 
 enum {
     /* An emulated guest that starts all of its containers at once has a hundred disks to probe. */
@@ -127,10 +127,11 @@ static void scan_bus(void) {
 }
 
 bool find_virtio_disk(const char *serial, char *device, size_t size) {
-    return find_matching(is_virtio_disk, serial, device, size);
+    return is_on_host() ? find_host_disk(serial, device, size) : find_matching(is_virtio_disk, serial, device, size);
 }
 
 bool find_plugged_layer(const char *serial, char *device, size_t size) {
+    if (is_on_host()) return find_host_disk(serial, device, size);
     int64_t deadline_ms = now_ms() + WAIT_MS_MAX, scan_at_ms = 0;
     for (;;) {
         bool has_controller = !access(SCAN_FILE, F_OK);

@@ -18,6 +18,7 @@
 
 #include "../agent.h"
 #include "../net/vpn/vpn.h"
+#include "../on_host/on_host.h"
 
 /* As in container/oci.py. */
 #define MODULES RUNTIME "/modules"
@@ -80,6 +81,8 @@ static bool load_module(const char *name) {
 }
 
 bool load_modules(const char *names) {
+    /* The host loads its own modules on demand. */
+    if (is_on_host()) return true;
     for (char *rest = strdup(names), *name; (name = strsep(&rest, " "));)
         if (!is_live(name) && !load_module(name)) return false;
     return true;

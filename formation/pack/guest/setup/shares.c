@@ -22,6 +22,7 @@
 
 #include "../agent.h"
 #include "../container/container.h"
+#include "../on_host/on_host.h"
 #include "copied.h"
 
 /* The VM's own, also while one of its containers is being set up. */
@@ -108,11 +109,21 @@ static bool has_writable_part(const char *device) {
     return is_found;
 }
 
-static bool mount_virtiofs(const char *device, const char *path, int flags) {
+static bool mount_served(const char *device, const char *path, int flags) {
     struct stat root;
+    /* The node has given this mount its flags. */
+    if (is_on_host()) return !mount(formatted(HOST_MOUNTS "/share-%s", device), path, NULL, MS_BIND | MS_REC, NULL);
     if (mount(device, path, "virtiofs", INERT | flags, NULL)) return false;
     if (!stat(path, &root)) write_text(formatted("/sys/class/bdi/0:%u/read_ahead_kb", minor(root.st_dev)), READ_AHEAD_KIB);
     return true;
+}
+
+/* On the host, a share of a single file is a mount on that file, which an overlay does not show. */
+static bool copy_mounted_file(const char *lower, const char *path) {
+    struct stat directory, file;
+    char *source = formatted("%s/" SINGLE_FILE, lower);
+    if (!is_on_host() || stat(lower, &directory) || lstat(source, &file) || file.st_dev == directory.st_dev) return true;
+    return !S_ISREG(file.st_mode) || run_busybox((char *[]){"cp", "-p", source, (char *)path, NULL});
 }
 
 /* Mount a file system at its `device_path`, unless it is there already. */
@@ -120,10 +131,11 @@ static bool mount_device(const char *device) {
     const char *path = device_path(device);
     if (mkdir(path, 0700)) return errno == EEXIST;
     bool is_writable = has_writable_part(device);
-    if (!is_writable || access(in_home("vm/overlay_shares"), F_OK)) return mount_virtiofs(device, path, is_writable ? 0 : MS_RDONLY);
+    if (!is_writable || access(in_home("vm/overlay_shares"), F_OK)) return mount_served(device, path, is_writable ? 0 : MS_RDONLY);
     const char *lower = formatted("%s.lower", path);
     mkdir(lower, 0700);
-    return mount_virtiofs(device, lower, MS_RDONLY) && mount_scratch_overlay(device, lower, path, INERT) && !umount2(lower, MNT_DETACH);
+    if (!mount_served(device, lower, MS_RDONLY) || !mount_scratch_overlay(device, lower, path, INERT)) return false;
+    return copy_mounted_file(lower, path) && !umount2(lower, MNT_DETACH);
 }
 
 /* ---- the shares */

@@ -32,7 +32,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-#include "../agent.h"
+#include "../on_host/on_host.h"
 
 enum {
     /* A hot-plugged disk takes a second or two to appear under emulation. */
@@ -41,7 +41,6 @@ enum {
     /* A starting container has all volumes for a moment. */
     RELEASE_WAIT_COUNT_MAX = 25,
     LIST_SIZE_MAX = 64 * 1024,
-    SECTOR_SIZE = 512,
     /* Blocks that were freed without `discard`, or just before a power cut, are trimmed once the service has started. */
     TRIM_DELAY_S = 60,
     /* On a file server, only files that are still open have unwritten data. */
@@ -133,19 +132,21 @@ static int add_listed(void) {
 }
 
 static void grow(const char *device, const char *path) {
-    char size_path[64], text[32] = "";
     struct statfs filesystem;
-    snprintf(size_path, sizeof size_path, "/sys/class/block/%s/size", strrchr(device, '/') + 1);
-    int size_fd = open(size_path, O_RDONLY | O_CLOEXEC), fd = open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
-    if (size_fd >= 0 && fd >= 0 && read(size_fd, text, sizeof text - 1) > 0 && !fstatfs(fd, &filesystem)) {
-        uint64_t blocks = strtoull(text, NULL, 10) * SECTOR_SIZE / filesystem.f_bsize;
+    int disk = open(device, O_RDONLY | O_CLOEXEC), fd = open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+    off_t size = lseek(disk, 0, SEEK_END);
+    uint32_t present = 0;
+    /* The superblock's count. A node in a container may lack the capability even for a resize that changes nothing. */
+    pread(disk, &present, sizeof present, 1024 + 4);
+    if (size > 0 && !fstatfs(fd, &filesystem) && size / filesystem.f_bsize != present) {
+        uint64_t blocks = size / filesystem.f_bsize;
         int waits = 0, failed;
         /* EBUSY: another process is resizing the file system. */
         while ((failed = ioctl(fd, RESIZE_EXT4, &blocks)) && errno == EBUSY && waits++ < WAIT_COUNT_MAX) usleep(WAIT_US);
         if (failed && errno != EROFS) printf("%s: cannot grow: %s\n", path, strerror(errno));
     }
-    if (size_fd >= 0) close(size_fd);
-    if (fd >= 0) close(fd);
+    shut(&disk);
+    shut(&fd);
 }
 
 /* Whether no mount namespace has the disk mounted. */
@@ -226,8 +227,8 @@ static int flush(void) {
 
 void sync_guest(void) {
     static bool is_server_gone;
-    /* A container need not wait for the volumes of others. */
-    if (is_sub_guest() || !access(in_home("nas"), F_OK)) {
+    /* A container need not wait for the volumes of others, nor an app for those of its host. */
+    if (is_sub_guest() || is_on_host() || !access(in_home("nas"), F_OK)) {
         flush();
         return;
     }

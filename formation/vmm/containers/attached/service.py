@@ -1,4 +1,4 @@
-"""Holds a container back until it can have its NAS volumes and serial devices, and serves those while it runs.
+"""Holds a container back until it can have its NAS volumes and devices, and serves those while it runs.
 
 A container that loses a device or a permission is stopped, and then waits like a new one. Few programs open a port again by
 themselves. One whose NAS goes away keeps running, and its mount options decide whether it waits or gets errors.
@@ -14,18 +14,21 @@ import trio
 
 from formation.core.errors import UnavailableError
 from formation.core.model.workload.gate import Gate, gate_of, gates_of
+from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.reasons import SERIAL_DEVICE, WAITING_PREFIX
 from formation.core.spec import VmRecord
 from formation.net.access import AllowedAccess
 from formation.pack.guest.container.attached import serial_minor
+from formation.pack.guest.container.host_access import HostView
 from formation.vmm.containers.app_guest import AppGuest
+from formation.vmm.containers.attached.host_needs import HostNeeds
 from formation.vmm.containers.attached.nas import NasClient, why_not_allowed
 from formation.vmm.containers.attached.nas_wire import Obstacle
 from formation.vmm.containers.attached.serial import SerialRelay
 from formation.vmm.containers.attached.serial_port import SerialPort, open_port
 from formation.vmm.containers.handle import Container
 from formation.vmm.dependencies import State
-from formation.vmm.hypervisor.interface import Hypervisor
+from formation.vmm.hypervisor.interface import Hypervisor, is_on_host
 from formation.vmm.secrets import SecretStore
 
 DEVICE_RETRY_S = 2.0
@@ -45,6 +48,9 @@ class Attachments:
 
     def __post_init__(self) -> None:
         self._clients: dict[str, NasClient] = {}
+        self._host = HostNeeds(self.access)
+        self._identities: dict[str, dict[str, object]] = {}
+        """The devices with which each container was started, until it is served."""
         self._busy_ports: set[int] = set()
         self._waits: dict[tuple[str, int, int], tuple[str, float]] = {}
         """For each requested start, its obstacle and the time of the next attempt."""
@@ -64,7 +70,14 @@ class Attachments:
         return self._waits[key][0]
 
     async def _attempt(self, record: VmRecord, guest: AppGuest) -> Obstacle | None:
-        for path in _device_paths(record):
+        if is_on_host(guest.process):
+            try:
+                await self._host.find(record)
+            except UnavailableError as exc:
+                return Obstacle(exc.message, DEVICE_RETRY_S)
+        elif record.spec.on_host and record.spec.on_host.is_required and not record.spec.clone_of:
+            return Obstacle(f"{record.spec.runs_in} to run on the host; formation vm show says why it does not")
+        for path in _device_paths(record, guest):
             try:
                 async with self._open(record, path):
                     pass
@@ -77,6 +90,13 @@ class Attachments:
                 return obstacle
         return None
 
+    async def provide(self, record: VmRecord, guest: AppGuest) -> tuple[GuestOptions, HostView]:
+        """See `HostNeeds.provide`."""
+        options, view = await self._host.provide(record, guest.process)
+        self._identities = {vm_id: each for vm_id, each in self._identities.items() if self.state.view.vm(vm_id)}
+        self._identities[record.vm_id] = view.identities
+        return options, view
+
     async def serve(self, record: VmRecord, guest: AppGuest, container: Container) -> str:
         """Serve a running container until cancelled, or return a status reason with what it has lost."""
         losses: list[str] = []
@@ -85,10 +105,17 @@ class Attachments:
             losses.append(f"{SERIAL_DEVICE}{path}, which {await self._relay(record, container, path)}")
             nursery.cancel_scope.cancel()
 
+        async def follow_devices() -> None:
+            path = await self._host.wait_replug(record, self._identities.pop(record.vm_id, None))
+            losses.append(f"the device {path}, which was unplugged or plugged in")
+            nursery.cancel_scope.cancel()
+
         async with trio.open_nursery() as nursery:
-            for path in _device_paths(record):
+            for path in _device_paths(record, guest):
                 nursery.start_soon(relay, path)
-            while self._is_allowed(record):
+            if is_on_host(guest.process):
+                nursery.start_soon(follow_devices)
+            while self._is_allowed(record, guest):
                 if record.spec.nas_mounts:
                     self.nas_client(guest).started[record.vm_id] = record
                 with trio.move_on_after(OWNER_POLL_S):
@@ -97,12 +124,14 @@ class Attachments:
             nursery.cancel_scope.cancel()
         return WAITING_PREFIX + losses[0]
 
-    def _is_allowed(self, record: VmRecord) -> bool:
+    def _is_allowed(self, record: VmRecord, guest: AppGuest) -> bool:
+        if is_on_host(guest.process) and self._host.missing(record):
+            return False
         if (self.state.view.vm(record.vm_id) or record).owner != record.owner:
             return False
         if any(why_not_allowed(self.access, record, mount.volume) for mount in record.spec.nas_mounts):
             return False
-        return all(self.access.device_user(record, path) is not None for path in _device_paths(record))
+        return all(self.access.device_user(record, path) is not None for path in _device_paths(record, guest))
 
     def nas_client(self, guest: AppGuest) -> NasClient:
         """Return the client of an app VM's process, which follows its permissions from then on."""
@@ -132,11 +161,9 @@ class Attachments:
         return "was unplugged"
 
 
-def _device_paths(record: VmRecord) -> list[str]:
-    """A clone's devices stay silent, so that it can never take one from its original."""
+def _device_paths(record: VmRecord, guest: AppGuest) -> list[str]:
+    """Return the ports to relay. A clone's devices stay silent, so that it can never take one from its original."""
     spec = record.spec
-    return (
-        []
-        if spec.clone_of or spec.is_sealed or spec.is_in_maintenance
-        else sorted({each.source for each in spec.serial_devices})
-    )
+    if spec.clone_of or spec.is_sealed or spec.is_in_maintenance or is_on_host(guest.process):
+        return []
+    return sorted({each.source for each in spec.serial_devices})

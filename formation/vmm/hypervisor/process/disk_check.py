@@ -36,6 +36,7 @@ class _Verdict:
     stamp: tuple[int, ...]
     damage: str
     is_repairable: bool = True
+    is_thorough: bool = False
 
 
 @dataclass(slots=True)
@@ -46,7 +47,7 @@ class DiskChecker:
     _verdicts: dict[str, _Verdict] = field(default_factory=dict)
     _locks: defaultdict[str, trio.Lock] = field(default_factory=lambda: defaultdict(trio.Lock))
 
-    async def find_damage(self, name: str, *, replays: bool) -> str:
+    async def find_damage(self, name: str, *, replays: bool, is_thorough: bool = False) -> str:
         """See `Hypervisor`."""
         async with self._locks[name]:
             with (
@@ -57,23 +58,31 @@ class DiskChecker:
                     # Only its start is here. The guest replays the journal, and checks what it reads.
                     return await trio.to_thread.run_sync(check.find_superblock_damage, file.fd)
                 try:
-                    return await trio.to_thread.run_sync(self._examine, file, replays)
+                    return await trio.to_thread.run_sync(self._examine, file, replays, is_thorough)
                 except HostError as exc:
+                    if is_thorough:
+                        raise
                     # The superblock is intact, and the guest's kernel checks what it reads.
                     log.warning("vm.disk_not_checked", vm_id=self._folder.vm_id, disk=name, error=exc.message)
                     return ""
 
-    def _examine(self, file: DiskFile, replays: bool) -> str:
+    def _examine(self, file: DiskFile, replays: bool, is_thorough: bool) -> str:
         known, poll = self._verdicts.get(file.name), trio.from_thread.check_cancelled
+        if known and is_thorough and not known.is_thorough:
+            known = None
         if known and known.stamp == _stamp(file) and (known.damage or not check.needs_replay(file.fd)):
             return known.damage
         is_journal_damaged = replays and not check.replay_journal(file.fd, poll)
         stamp = _stamp(file)
-        damage = "its journal cannot be replayed" if is_journal_damaged else check.find_damage(file.fd, poll)
+        damage = (
+            "its journal cannot be replayed"
+            if is_journal_damaged
+            else check.find_damage(file.fd, poll, is_thorough=is_thorough)
+        )
         if damage and stamp != _stamp(file):
             # A guest has mounted the disk during the check.
-            return check.find_damage(file.fd, poll)
-        self._verdicts[file.name] = _Verdict(stamp=stamp, damage=damage)
+            return check.find_damage(file.fd, poll, is_thorough=is_thorough)
+        self._verdicts[file.name] = _Verdict(stamp=stamp, damage=damage, is_thorough=is_thorough)
         return damage
 
     async def repair(self, name: str, keep: Callable[[], Awaitable[Path]]) -> bool:

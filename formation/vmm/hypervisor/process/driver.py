@@ -150,6 +150,10 @@ class ProcessHypervisor(Generic[V]):
             finally:
                 self._nursery = None
 
+    async def why_not_on_host(self) -> str:
+        """See `Hypervisor`."""
+        return f"it runs only {self.capabilities.name}"
+
     async def boot_vm(self, request: BootRequest) -> V:
         """See `Hypervisor`."""
         running = self._vms.get(request.vm_id)
@@ -343,9 +347,9 @@ class ProcessHypervisor(Generic[V]):
         """See `Hypervisor`."""
         await trio.to_thread.run_sync(VmDirectory(self._root, vm_id).move_volume_from, name, source)
 
-    async def find_damage(self, vm_id: str, name: str, *, replays: bool) -> str:
+    async def find_damage(self, vm_id: str, name: str, *, replays: bool, is_thorough: bool = False) -> str:
         """See `Hypervisor`."""
-        return await self._checker(vm_id).find_damage(name, replays=replays)
+        return await self._checker(vm_id).find_damage(name, replays=replays, is_thorough=is_thorough)
 
     async def repair_disk(self, vm_id: str, name: str, *, keep: Callable[[], Awaitable[Path]]) -> bool:
         """See `Hypervisor`."""

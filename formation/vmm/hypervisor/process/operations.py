@@ -160,6 +160,10 @@ class MutableVm(VmProcess, ABC):
         """See `BootedVm`."""
         raise ConflictError(f"{self.program_name} cannot move the ports of a running VM", hint="formation vm restart")
 
+    async def show_host_path(self, name: str, path: Path) -> None:
+        """See `BootedVm`."""
+        raise ConflictError(f"{self.vm_id} does not run on the host", hint="formation up --on-host")
+
     async def add_forward(self, forward: Forward) -> None:
         """See `BootedVm`."""
         self.check()

@@ -68,6 +68,7 @@ class VmProcess:
 
     program_name: ClassVar[str]
     """The hypervisor's name in messages."""
+    has_own_clock: ClassVar[bool] = True
 
     def __init__(self, folder: VmDirectory, process: ProcessHandle, state: VmState, clock: Clock, can: Capabilities) -> None:
         self.vm_id = folder.vm_id
@@ -257,7 +258,8 @@ class VmProcess:
                     error = exc if isinstance(exc, StarvedError) else await self._wait_start_error(exc)
                     readers.cancel_scope.cancel()
                 else:
-                    helpers.start_soon(supervise, "guest clock", Timekeeper(self.vm_id, self.agent, self._clock).run)
+                    if self.has_own_clock:
+                        helpers.start_soon(supervise, "guest clock", Timekeeper(self.vm_id, self.agent, self._clock).run)
                     task_status.started(None)
                     await self._process.wait()
                     helpers.cancel_scope.cancel()

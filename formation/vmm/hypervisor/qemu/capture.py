@@ -11,7 +11,8 @@ The filters can be attached in two ways:
 
 One by one, QEMU flushes nothing; the shim keeps it from flushing the disk when the filter is deleted. That gives one moment if
 at most one disk was written to meanwhile. Otherwise one `blockdev-reopen` attaches all at once. QEMU then holds the guest up
-while it flushes the host's cache, also to detach them, so the node flushes most of it first.
+while it flushes the host's cache, also to detach them, so the node flushes most of it first. An export of
+qemu-storage-daemon cannot be given another node, so it allows only the second way.
 
 Each capture starts a dirty bitmap just before its moment, and copies the earlier capture's bitmap just after it. So a write
 near the moment may be reported twice, but is never missed. A bitmap's name is its mark in the token. Bitmaps keep recording
@@ -161,10 +162,11 @@ async def end_capture(qmp: QmpConnection, folder: VmDirectory, *, flush_s_max: f
 
 
 async def _check_capturable(qmp: QmpConnection, folder: VmDirectory) -> None:
-    nodes, status = await list_nodes(qmp), await qmp.execute("query-status")
-    is_active = all(node.get("active", True) for node in nodes.values())
-    if not is_active or not isinstance(status, dict) or status.get("status") not in _CAPTURABLE_STATUSES:
-        raise CaptureInterruptedError(f"{folder.vm_id} is migrating")
+    if qmp.has_guest:
+        nodes, status = await list_nodes(qmp), await qmp.execute("query-status")
+        is_active = all(node.get("active", True) for node in nodes.values())
+        if not is_active or not isinstance(status, dict) or status.get("status") not in _CAPTURABLE_STATUSES:
+            raise CaptureInterruptedError(f"{folder.vm_id} is migrating")
     check_scratch_space(folder.path)
 
 
@@ -181,7 +183,7 @@ async def _attach_filters(
 ) -> tuple[int, int]:
     """Create the capture's moment. Return its time and the longest that the guest was held up, in milliseconds."""
     filters, pause_s = {file.name: f"{_FILTER}{index}" for index, file in enumerate(files)}, 0.0
-    for _ in range(ONE_BY_ONE_TRY_COUNT_MAX):
+    for _ in range(ONE_BY_ONE_TRY_COUNT_MAX if qmp.has_guest else 0):
         for index, file in enumerate(files):
             shim = {"driver": "raw", "node-name": f"{_SHIM}{index}", "file": disk_id(file.name), "discard": "unmap"}
             await qmp.execute("blockdev-add", shim)

@@ -48,6 +48,8 @@ class Disk:
 
 async def list_disks(qmp: QmpConnection) -> dict[str, Disk]:
     """Return all disks by name."""
+    if not qmp.has_guest:
+        return await _list_exported(qmp)
     found: dict[str, Disk] = {}
     for item in await qmp.execute("query-block"):
         match item:
@@ -63,6 +65,18 @@ async def list_disks(qmp: QmpConnection) -> dict[str, Disk]:
                 node, bitmaps = str(rest.get("node-name")), parse_bitmaps(rest.get("dirty-bitmaps"))
                 found[name] = Disk(
                     name=name, size_bytes=size, is_read_only=is_read_only, bytes_per_s=bps, node=node, bitmaps=bitmaps
+                )
+    return found
+
+
+async def _list_exported(qmp: QmpConnection) -> dict[str, Disk]:
+    found: dict[str, Disk] = {}
+    for node, item in (await list_nodes(qmp)).items():
+        match item:
+            case {"ro": bool(is_read_only), "image": {"virtual-size": int(size)}} if node.startswith(disk_id("")):
+                name, bitmaps = node.removeprefix(disk_id("")), parse_bitmaps(item.get("dirty-bitmaps"))
+                found[name] = Disk(
+                    name=name, size_bytes=size, is_read_only=is_read_only, bytes_per_s=0, node=node, bitmaps=bitmaps
                 )
     return found
 

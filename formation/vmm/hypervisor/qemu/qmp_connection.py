@@ -32,7 +32,9 @@ REFUSED = "refused"
 class QmpConnection:
     """Runs QMP commands one at a time, and passes events to a callback."""
 
-    def __init__(self, stream: trio.SocketStream, on_event: Callable[[QmpEvent], None]) -> None:
+    def __init__(self, stream: trio.SocketStream, on_event: Callable[[QmpEvent], None], *, has_guest: bool = True) -> None:
+        self.has_guest = has_guest
+        """False for qemu-storage-daemon, which has exports in place of a guest and its devices."""
         self.release = (0, 0)
         """The major and minor version of the process, which may be older than the installed QEMU. Set by `greet`."""
         self._stream = stream

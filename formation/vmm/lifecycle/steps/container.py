@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from contextlib import suppress
 
 import structlog
@@ -27,6 +28,7 @@ from formation.vmm.copies.runner.snapshots import take_snapshots
 from formation.vmm.copies.service import Copies
 from formation.vmm.devices.boot_request import guest_config
 from formation.vmm.eviction import shall_run
+from formation.vmm.hypervisor.interface import is_on_host
 from formation.vmm.lifecycle.app_vm import usable_volumes
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.observer import is_outdated
@@ -154,7 +156,8 @@ class ContainerSteps:
             obstacle = await self._context.mirrors.obstacle(app, guest.process, self._context.workers.spawn)
             if obstacle:
                 return obstacle
-        return await self._context.attachments().prepare(record, guest) if record.spec.has_attachments else ""
+        is_attached = record.spec.has_attachments or is_on_host(guest.process)
+        return await self._context.attachments().prepare(record, guest) if is_attached else ""
 
     async def boot(self, record: VmRecord) -> None:
         """Start a container, unless its app VM has changed since the dependency gate let it pass."""
@@ -181,7 +184,11 @@ class ContainerSteps:
             serials = await self._apps.upkeeps[guest.vm_id].plug(digest, image.layer_paths)
             await self._apps.networks.prepare(guest.process, vm_id)
             config = guest_config(vm_id, spec, context.net.lease(vm_id), secrets)
-            archive = container_cpio(config, image.manifest, layer_serials=serials)
+            host = None
+            if is_on_host(guest.process):
+                options, host = await context.attachments().provide(record, guest)
+                config = dataclasses.replace(config, options=options)
+            archive = container_cpio(config, image.manifest, layer_serials=serials, host=host)
             log.info("vm.boots", vm_id=vm_id, fence=self._observer.fence(vm_id))
             # Even a start that fails may have let the job run.
             runtime.job.permitted_run = 0

@@ -79,13 +79,18 @@ def test_directory_of_projects_gets_a_line_for_each(arguments, capsys: pytest.Ca
     project("stacks/media/films", "devices: [/dev/dri]")
     project("stacks/monitor", "pid: host, volumes: [/proc:/host/proc, /sys:/host/sys]")
     project("stacks/typo", "ports: [")
-    assert run_command_line(["plan", "--check", *arguments]) == 2
+    assert run_command_line(["plan", "--check", "--in-vm", *arguments]) == 2
     out, err = capsys.readouterr()
     blog, films, monitor, typo = (line.split(maxsplit=2) for line in out.splitlines()[1:])
     assert (blog, typo[:2]) == (["stacks/blog", "ready", "-"], ["stacks/typo", "blocked"])
     assert (films[1], "web: a VM has no /dev/dri" in films[2]) == ("limited", True)
     assert (monitor[1], "/proc cannot be mounted" in monitor[2], monitor[2].endswith("and 1 more")) == ("blocked", True, True)
     assert "2 of 4 projects can be deployed." in err
+
+    run_command_line(["plan", "--check", *arguments])
+    _, films, monitor, _ = (line.split(maxsplit=2)[1:] for line in capsys.readouterr().out.splitlines()[1:])
+    assert films == ["ready", "asks for host-kernel, /dev/dri"]
+    assert monitor == ["ready", "asks for host-kernel, read:/proc, read:/sys, host-pids"]
 
 
 def test_included_files_mounted_data_and_loops_are_no_projects(capsys: pytest.CaptureFixture[str]) -> None:
@@ -102,7 +107,7 @@ def test_each_project_has_its_own_variables_and_files(capsys: pytest.CaptureFixt
     project("two", "user: '${OWNER:?}'")
     project("one", "devices: [/dev/dri]", name="more.yaml")
     Path("one/.env").write_text("OWNER=1000\nCOMPOSE_FILE=compose.yaml:more.yaml\n")
-    assert results(capsys) == {"one": "limited", "two": "blocked"}
+    assert results(capsys, "--in-vm") == {"one": "limited", "two": "blocked"}
     Path("common.env").write_text("OWNER=1000\n")
     assert results(capsys, "--env-file", "common.env") == {"one": "ready", "two": "ready"}
 

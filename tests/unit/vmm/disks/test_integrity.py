@@ -18,7 +18,7 @@ class SlowChecks:
     def __init__(self, *, unreadable=""):
         self.unreadable, self.replayed = unreadable, set()
 
-    async def find_damage(self, vm_id, name, *, replays):
+    async def find_damage(self, vm_id, name, *, replays, is_thorough):
         if name == self.unreadable:
             raise HostError(f"cannot read {name}")
         await trio.sleep(CHECK_S)

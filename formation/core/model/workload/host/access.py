@@ -10,7 +10,12 @@ A permission is the word that users type, in canonical form:
 | `storage:HOST[:PORT]` | mount the NFS and CIFS shares of that server |
 | `lan-address` | have an address of its own on the LAN |
 | `docker-api` | read its account's services through the Docker socket |
-| `/dev/NAME` | use that serial device |
+| `/dev/NAME` | use that serial device, or on the host any device |
+| `host-kernel` | run on its host's kernel. The others in this table apply only there |
+| `read:PATH` | read that path of the host's system |
+| `host-pids`, `host-network` | join those namespaces of the host |
+| `device-rule:RULE`, `cdi:NAME` | use the devices of a cgroup rule, or of a name in the Container Device Interface |
+| `cap:NAME`, `unconfined`, `privileged` | have a further capability, no seccomp filter, or all of that and all devices |
 """
 
 from __future__ import annotations
@@ -26,6 +31,11 @@ from formation.core.errors import UsageError
 
 HOST, LAN, LAN_ADDRESS, DOCKER_API = "host", "lan", "lan-address", "docker-api"
 STORAGE_PREFIX = "storage:"
+HOST_KERNEL, HOST_PIDS, HOST_NETWORK = "host-kernel", "host-pids", "host-network"
+UNCONFINED, PRIVILEGED = "unconfined", "privileged"
+READ_PREFIX, DEVICE_RULE_PREFIX, CDI_PREFIX, CAPABILITY_PREFIX = "read:", "device-rule:", "cdi:", "cap:"
+DEVICE_RULE_PATTERN = r"[abc] (\*|[0-9]{1,4}):(\*|[0-9]{1,7}) [rwm]{1,3}"
+CDI_NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}/[A-Za-z0-9._-]{1,63}=[A-Za-z0-9._:-]{1,100}"
 ACCESS_VERB = "access.change"
 """The verb of the permit with which an owner changes permissions from another machine."""
 HOST_GATEWAY = IPv4Address("172.17.0.1")
@@ -41,6 +51,18 @@ PERMISSION_LENGTH_MAX = 300
 
 _PORT_MAX = 65535
 _SERVER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}(:[0-9]{1,5})?")
+_ON_HOST = re.compile(
+    rf"{READ_PREFIX}/.*|{DEVICE_RULE_PREFIX}{DEVICE_RULE_PATTERN}|{CDI_PREFIX}{CDI_NAME_PATTERN}|{CAPABILITY_PREFIX}[A-Z_]{{1,32}}"
+)
+_TAKEOVER = "with which it can take over the machine"
+_HOST_PHRASES = {
+    HOST_KERNEL: "run on the host's kernel, as in Docker, without a VM around it",
+    HOST_PIDS: "see and signal the host's processes",
+    HOST_NETWORK: "use the host's network, with its ports on localhost and its LAN",
+    UNCONFINED: "make any system call",
+    PRIVILEGED: f"have all of root's rights and devices, {_TAKEOVER}",
+}
+_ROOT_CAPABILITIES = ("ALL", "SYS_ADMIN", "SYS_MODULE", "SYS_RAWIO", "SYS_PTRACE", "DAC_READ_SEARCH", "BPF")
 _FORMS = f"use {LAN}, {HOST}, an address such as 192.168.1.5:445, {LAN_ADDRESS}, {DOCKER_API}, or a device such as /dev/ttyUSB0"
 
 
@@ -59,8 +81,12 @@ class Destination:
 
 def parse_permission(text: str) -> str:
     """Return a permission in canonical form. Raises `UsageError`."""
-    if is_device(text) and not (posixpath.normpath(text) == text and text.isprintable() and len(text) <= PERMISSION_LENGTH_MAX):
+    path = text.removeprefix(READ_PREFIX)
+    is_plain = posixpath.normpath(path) == path and text.isprintable() and len(text) <= PERMISSION_LENGTH_MAX
+    if is_device(text) and not is_plain:
         raise UsageError(f"{text[:80]!r} is not a plain device path", hint="write it like /dev/ttyUSB0")
+    if text.startswith(READ_PREFIX) and not (is_plain and path.startswith("/")):
+        raise UsageError(f"{text[:80]!r} does not name a plain path", hint=f"write it like {READ_PREFIX}/proc")
     if text.startswith(STORAGE_PREFIX) and not _SERVER.fullmatch(text.removeprefix(STORAGE_PREFIX)):
         raise UsageError(f"{text[:80]!r} does not name a file server", hint=f"write it like {STORAGE_PREFIX}nas.lan")
     return text.lower() if text.startswith(STORAGE_PREFIX) else str(destination_of(text) or text)
@@ -75,13 +101,23 @@ def is_permission(text: str) -> bool:
 
 
 def is_device(permission: str) -> bool:
-    """Whether a permission is for a device, which belongs to one node."""
-    return permission.startswith("/dev/")
+    """Whether a permission is for a device."""
+    return permission == "/dev" or permission.startswith("/dev/")
+
+
+def is_for_host(permission: str) -> bool:
+    """Whether a permission means something only on the host's kernel. Only root of a machine can give it."""
+    return permission in _HOST_PHRASES or _ON_HOST.fullmatch(permission) is not None
+
+
+def is_local(permission: str) -> bool:
+    """Whether a permission belongs to one node, and must be given on its machine."""
+    return is_device(permission) or is_for_host(permission)
 
 
 def destination_of(permission: str) -> Destination | None:
     """Return where a permission lets an app connect; None for the other kinds. Raises `UsageError`."""
-    if permission in (LAN_ADDRESS, DOCKER_API) or is_device(permission) or permission.startswith(STORAGE_PREFIX):
+    if permission in (LAN_ADDRESS, DOCKER_API) or is_local(permission) or permission.startswith(STORAGE_PREFIX):
         return None
     target, has_port, digits = permission.partition(":")
     try:
@@ -145,7 +181,14 @@ def describe_permission(permission: str) -> str:
     if permission.startswith(STORAGE_PREFIX):
         server = permission.removeprefix(STORAGE_PREFIX)
         return f"mount shares of {server}{'' if ':' in server else ' and connect to any of its ports'}"
-    return f"use the device {permission}"
+    kind, _, name = permission.partition(":")
+    phrases = {
+        READ_PREFIX: f"read the host's {name}",
+        DEVICE_RULE_PREFIX: f"use the devices {name}",
+        CDI_PREFIX: f"use the device {name}",
+        CAPABILITY_PREFIX: f"have the capability {name}" + (f", {_TAKEOVER}" if name in _ROOT_CAPABILITIES else ""),
+    }
+    return _HOST_PHRASES.get(permission) or phrases.get(f"{kind}:") or f"use the device {permission}"
 
 
 def allow_command(app: str, permissions: Iterable[str], *, account: str = "") -> str:

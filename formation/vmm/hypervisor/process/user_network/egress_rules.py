@@ -17,7 +17,7 @@ from formation.net.config.egress import Blocked, EgressTarget, Rule, combined_ru
 from formation.vmm.hypervisor.process.jail import NODE_FOLDER, default_rules, find_jail
 from formation.vmm.hypervisor.process.user_network.gating import end_connections
 from formation.vmm.sandbox import cgroup, egress
-from formation.vmm.sandbox.limits import cgroup_of
+from formation.vmm.sandbox.limits import sandbox_group
 
 _FIRST_RULES_FILE = f"{NODE_FOLDER}/egress-first-rules"
 
@@ -66,7 +66,7 @@ def read_blocked(vm_dir: Path) -> list[Blocked]:
     entries = []
     with host_errors(f"cannot read the blocked connections of {vm_dir.name}"), suppress(FileNotFoundError):
         if find_jail().has_bpf:
-            entries = egress.read_blocked(f"{cgroup_of(vm_dir)}/{cgroup.MEMBER}")
+            entries = egress.read_blocked(f"{sandbox_group(vm_dir)}/{cgroup.MEMBER}")
         else:
             entries = list(egress.BLOCKED_ENTRY.iter_unpack((vm_dir / egress.BLOCKED_FILE).read_bytes()))
     return [Blocked(IPv4Address(address), port, time.monotonic() - at_s) for address, port, at_s in entries if address]
@@ -77,7 +77,7 @@ def _install(vm_dir: Path, rules: list[str], servers: egress.FileServers) -> Non
     path = vm_dir / egress.RULES_FILE
     if find_jail().has_bpf:
         path.write_text("")
-        egress.replace_rules(f"{cgroup_of(vm_dir)}/{cgroup.MEMBER}", rules, servers)
+        egress.replace_rules(f"{sandbox_group(vm_dir)}/{cgroup.MEMBER}", rules, servers)
     try:
         _write(path, rules)
     except OSError:

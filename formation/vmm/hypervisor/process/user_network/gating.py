@@ -25,7 +25,7 @@ from formation.vmm.hypervisor.process.handle import ProcessHandle, find_processe
 from formation.vmm.hypervisor.process.jail import find_jail
 from formation.vmm.hypervisor.process.vm_directory import GATED_FILE
 from formation.vmm.sandbox import egress
-from formation.vmm.sandbox.limits import cgroup_of
+from formation.vmm.sandbox.limits import sandbox_group
 
 # libslirp accepts a queued connection within milliseconds, unless the host is overloaded.
 ACCEPT_TIMEOUT_S = 10.0
@@ -85,7 +85,7 @@ def _suspend_egress(vm_dir: Path, *, is_suspended: bool) -> None:
     if find_jail().has_bpf:
         # A process that is still starting gets its gate afterwards.
         with suppress(FileNotFoundError):
-            egress.suspend(str(cgroup_of(vm_dir)), egress.read_servers(str(vm_dir)), is_suspended=is_suspended)
+            egress.suspend(sandbox_group(vm_dir), egress.read_servers(str(vm_dir)), is_suspended=is_suspended)
     elif is_suspended:
         (vm_dir / egress.SUSPENDED_FILE).touch()
     else:

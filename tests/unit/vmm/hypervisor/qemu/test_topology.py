@@ -23,6 +23,8 @@ KVM = replace(TCG, accelerator="kvm")
 class Qemu:
     """Responds as a QEMU process of this release with a bare VM."""
 
+    has_guest = True
+
     def __init__(self, release: tuple[int, int], version: str, *, has_vmx: bool = True) -> None:
         self.release, self.has_vmx = release, has_vmx
         self.responses = {
