@@ -9,8 +9,9 @@ import pytest
 
 from tests.runner.tiers import sweep
 from tests.sim.nodes.first_machine import COMMAND
+from tests.sim.nodes.hypervisor import ON_HOST
 from tests.sim.nodes.mutations import MUTATIONS
-from tests.sim.nodes.plan import FIRST_APP_VM_SEED, FIRST_EARLY_START_SEED, FIRST_RECOVERY_SEED, draw_plan
+from tests.sim.nodes.plan import FIRST_APP_VM_SEED, FIRST_EARLY_START_SEED, FIRST_ON_HOST_SEED, FIRST_RECOVERY_SEED, draw_plan
 from tests.sim.nodes.run import run
 
 pytestmark = pytest.mark.slow
@@ -75,6 +76,12 @@ def test_the_checks_hold_with_an_early_start(offset):
 def test_the_checks_hold_with_a_recovery(offset):
     result = check_seed(FIRST_RECOVERY_SEED + offset)
     assert any(COMMAND in text for _, _, text in result.lines)
+
+
+@pytest.mark.parametrize("offset", sweep(range(30), full=(1,)))
+def test_the_checks_hold_on_the_host(offset):
+    result = check_seed(FIRST_ON_HOST_SEED + offset)
+    assert offset != 1 or any(ON_HOST in text for _, _, text in result.lines)
 
 
 @pytest.mark.parametrize("name", sweep(REGRESSIONS))

@@ -14,10 +14,11 @@ from formation.backup.writer import PointWriter
 from formation.core.event.pins import Pin
 from formation.core.failover import policy_of
 from formation.core.model.copies import is_automatic
-from formation.core.spec import Desired, WhenCutOff
+from formation.core.spec import Cordon, Desired, WhenCutOff
 from formation.core.spec.containers import containers_of, enclosing_vm_id
 from formation.testing.hypervisor import REPAIRABLE, UNREPAIRABLE
 from formation.vmm.devices.boot_request import boot_digest
+from formation.vmm.hypervisor.interface import is_on_host
 from formation.vmm.hypervisor.process.disk_files import DiskFile
 
 # The default failover, and the longest restart delay of each of two services.
@@ -154,6 +155,10 @@ class Checks:
         ):
             return
         if process.vm_id in self._world.hypervisors[process.index].node.vmm.sharing.current.policy.evicted:
+            return
+        cordon = self._world.hypervisors[process.index].node.vmm.context.observer.placer.cordon
+        if is_on_host(process) and cordon is Cordon.DRAINING:
+            # A drain can move it only with a restart.
             return
         spec = record.spec
         is_unchanged = process.recipe == boot_digest(spec) and process.generation == spec.generation and spec.trial is None

@@ -19,11 +19,13 @@ from formation.testing.hypervisor import FakeArrival, FakeHypervisor
 from formation.vmm.containers.app_guest import MOUNTS_PROGRAM
 from formation.vmm.guest.agent import GuestAgent
 from formation.vmm.hypervisor.hardware import ROOT_DISK
+from formation.vmm.hypervisor.host_kernel.driver import CAPABILITIES as HOST_CAPABILITIES
 from tests.sim.nodes.checks import CAPTURED_ROWS
 from tests.sim.nodes.containers import Container
 from tests.sim.nodes.guest import Guest
 from tests.sim.nodes.system import RUNNING_AS, KilledError
 
+ON_HOST = "is on the host"
 KILLED = "the hypervisor was killed by signal 9 (SIGKILL)"
 
 
@@ -60,7 +62,8 @@ def _clone_suffix(volume):
 class Process(FakeVm):
     def __init__(self, hypervisor, request):
         self.model = None
-        super().__init__(hypervisor.world, request, hypervisor.clock, hypervisor.capabilities)
+        can = hypervisor.capabilities if request.on_host is None else HOST_CAPABILITIES
+        super().__init__(hypervisor.world, request, hypervisor.clock, can)
         self.cluster, self.index = hypervisor.cluster, hypervisor.index
         self.vm = self
         """For a container, this is its app VM."""
@@ -251,6 +254,10 @@ class Hypervisor(FakeHypervisor):
         vm = await super().boot_vm(request)
         vm.created_volumes = created
         self.cluster.trace(f"{vm} boots version {vm.model.env['VERSION']} with {len(vm.rows)} rows")
+        if request.on_host is not None:
+            self.cluster.trace(f"{vm} {ON_HOST}")
+            if self.index not in self.cluster.plan.on_host:
+                self.cluster.checks.fail("host", f"{vm} runs on a host that has not allowed that")
         self.cluster.checks.note_boot(vm, has_volume=len(created) < len(request.volumes))
         return vm
 

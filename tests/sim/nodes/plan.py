@@ -19,6 +19,7 @@ LENGTHS_S = {1: 20, 8: 30, 35: 35, 70: 12, 180: 2, 330: 1}
 FIRST_APP_VM_SEED = 10_000_000
 FIRST_EARLY_START_SEED = 20_000_000
 FIRST_RECOVERY_SEED = 30_000_000
+FIRST_ON_HOST_SEED = 40_000_000
 RACE_COUNT = 5
 TASK_ERROR_COUNT = 12
 
@@ -66,6 +67,8 @@ class Plan:
     starts_early: bool = False
     ends_with_loss: bool = False
     """Whether `formation recover` is its only ending."""
+    on_host: tuple[int, ...] = ()
+    """The machines that allow the app on their kernel. The others run it in a VM."""
     run_s_max: float = 4000
     """This is far longer than all faults, timeouts and checks of a drawn plan."""
 
@@ -97,9 +100,16 @@ def draw_plan(seed):
         _share_a_vm(random.Random(f"app vm {seed}"), services)
     if starts_early := FIRST_EARLY_START_SEED <= seed < FIRST_RECOVERY_SEED:
         episodes.insert(1, Episode(action="restore", service="db", faults=(), rest_s=mode_rng.choice((0, 5, 10))))
-    if ends_with_loss := seed >= FIRST_RECOVERY_SEED:
+    on_host = ()
+    if seed >= FIRST_ON_HOST_SEED:
+        on_host = tuple(index for index in range(node_count) if not index or mode_rng.random() < 0.7)
+        episodes.insert(-1, _draw_episode(mode_rng, "change_kernel", mode_rng.choices(faults, k=mode_rng.randint(0, 1))))
+        for service in services.values():
+            service["x-formation"].pop("sleep_after", None)
+    if ends_with_loss := FIRST_RECOVERY_SEED <= seed < FIRST_ON_HOST_SEED:
         episodes = [_without_losses(each) for each in episodes[:2]]
     return Plan(
+        on_host=on_host,
         starts_early=starts_early,
         ends_with_loss=ends_with_loss,
         has_ticking_clock=seed % 4 == 2,

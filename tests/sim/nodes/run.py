@@ -26,6 +26,7 @@ from tests.sim.nodes.kept_projects import hide_directory
 from tests.sim.nodes.last_loss import maybe_lose_one_of_many
 from tests.sim.nodes.lost_volumes import lose_volume
 from tests.sim.nodes.memory_hog import maybe_hog_memory
+from tests.sim.nodes.on_host import allow_on_host
 from tests.sim.nodes.only_machine import OnlyMachine
 from tests.sim.nodes.pinned import maybe_cut_off_pinned
 from tests.sim.nodes.plan import Plan
@@ -163,6 +164,7 @@ async def _run(plan, mutation, directory, play):
 async def _play_episodes(world, user, faults):
     await world.found()
     await world.inbox.subscribe()
+    await allow_on_host(world)
     for episode in world.plan.episodes:
         async with trio.open_nursery() as nursery:
             for fault in episode.faults:

@@ -25,6 +25,7 @@ class User:
         self._services = copy.deepcopy(world.plan.services)
         self._versions = count(1)
         self._drained = set()
+        self._wants_host = True if world.plan.on_host else None
         self.last_error = ""
         self._directory = world.folder / APP
         (self._directory / "site").mkdir(parents=True)
@@ -62,12 +63,16 @@ class User:
         (self._directory / "compose.yaml").write_text(json.dumps(compose))
 
         def command(cloud):
-            plan = cloud.apps.plan(self._directory, environ={})
+            plan = cloud.apps.plan(self._directory, environ={}, on_host=self._wants_host)
             if self._world.records:
                 self._world.quiet.discard(service)
             cloud.apps.apply(plan, timeout_s=TIMEOUT_S, on_progress=self._show)
 
         return await self._run("up", command, **options)
+
+    async def change_kernel(self, service):
+        self._wants_host = not self._wants_host
+        await self.update(service)
 
     async def update(self, service, **options):
         version = str(next(self._versions))
