@@ -76,6 +76,8 @@ class PastedProject:
             _write(_trial_record(self._place), json.dumps(record))
             _write_all(self._texts)
             yield self._load(confinement)
+        except ComposeError as exc:
+            raise UsageError("\n".join(map(self.describe, exc.findings[:SHOWN_ERROR_COUNT_MAX])), hint="") from None
         finally:
             self._end_trial()
 
@@ -118,10 +120,7 @@ class PastedProject:
         return f"{field}{f', line {line}' if line else ''}: {finding.message}" + (f" ({finding.hint})" if finding.hint else "")
 
     def _load(self, confinement: Confinement) -> AppDefinition:
-        try:
-            definition = self._place.load(confinement)
-        except ComposeError as exc:
-            raise UsageError("\n".join(map(self.describe, exc.findings[:SHOWN_ERROR_COUNT_MAX])), hint="") from None
+        definition = self._place.load(confinement)
         if definition.name != self._place.app:
             hint = "enter that name, or remove `name` and COMPOSE_PROJECT_NAME"
             raise UsageError(f"the file or its variables give the app another name than {self._place.app}", hint=hint)

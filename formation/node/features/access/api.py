@@ -157,6 +157,8 @@ class AccessApi:
             raise DeniedError(f"only root may let {subject.app} run on the host {name}", hint=f"sudo {command}")
 
     async def _why_not_on_host(self, subject: Subject) -> str:
+        if not self._access.owners:
+            return "the node has no owner yet (`formation notify list` on its machine claims it)"
         if subject.owner not in self._access.owners:
             return "the node belongs to another account"
         return await self._host.why_not()
