@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from formation.compose.confinement import check_definition, check_project
-from formation.compose.definition import AppDefinition, Confinement
+from formation.compose.definition import AppDefinition, Confinement, Finding
 from formation.compose.history import History
 from formation.compose.load.discovery import find_sources
 from formation.compose.load.inputs import inputs_of
@@ -17,6 +17,8 @@ from formation.compose.load.model import ComposeError, Project, Report
 from formation.compose.load.project import load_project, project_name
 from formation.compose.mapping.key_check import Findings, check_keys
 from formation.compose.mapping.project import map_project
+
+_HOST_HINT = "to avoid that, run it on the host: formation up --on-host"
 
 
 def load_app(
@@ -32,12 +34,14 @@ def load_app(
     is_confined: bool = False,
     confinement: Confinement | None = None,
     may_use_host: bool = False,
+    is_on_host: bool = False,
 ) -> AppDefinition:
     """Read Compose files and map them to VMs. The arguments are those of `load_project`.
 
     Args:
       is_confined: the confinement is to `directory`.
       may_use_host: if the app can run only on the host's kernel, map it for that, with `vm_errors`.
+      is_on_host: map it only for the host's kernel.
 
     Raises:
       ComposeError: the files are invalid, or the app cannot be deployed.
@@ -87,14 +91,15 @@ def load_app(
             inputs=inputs,
         )
 
+    if is_on_host:
+        return mapped(History(is_on_host=True))
     try:
-        return mapped(History())
+        app = mapped(History())
     except ComposeError as exc:
-        if not (may_use_host and any(each.omission for each in exc.findings)):
+        if not may_use_host:
             raise
-        with suppress(ComposeError):
-            return replace(mapped(History(is_on_host=True)), vm_errors=exc.findings)
-        raise
+        return _mapped_for_host_instead(mapped, exc)
+    return _with_vm_limitations(app)
 
 
 def mapped_for(app: AppDefinition, *, is_on_host: bool) -> AppDefinition:
@@ -102,6 +107,34 @@ def mapped_for(app: AppDefinition, *, is_on_host: bool) -> AppDefinition:
     if app.with_history is None or app.is_on_host == is_on_host:
         return app
     return app.with_history(History(is_on_host=is_on_host))
+
+
+def _mapped_for_host_instead(mapped: Callable[[History], AppDefinition], in_vm: ComposeError) -> AppDefinition:
+    """Map an app that fails in a VM for the host. If that fails too, raise the host's errors unless it cures nothing."""
+    try:
+        return replace(mapped(History(is_on_host=True)), vm_errors=in_vm.findings)
+    except ComposeError as on_host:
+        cured = {*in_vm.findings, *_limitations(in_vm.warnings)} - {*on_host.findings, *on_host.warnings}
+        raise (on_host if cured else in_vm) from None
+
+
+def _with_vm_limitations(app: AppDefinition) -> AppDefinition:
+    """Note the limitations that an app would not have on the host, and say so in their hints."""
+    if not (limitations := _limitations(app.warnings)):
+        return app
+    try:
+        remaining = _limitations(mapped_for(app, is_on_host=True).warnings)
+    except ComposeError:
+        return app
+    # The host may have another limitation in place of one.
+    replaced = {each.location for each in {*remaining} - {*limitations}}
+    cured = tuple(each for each in limitations if each not in remaining and each.location not in replaced)
+    hinted = {each: replace(each, hint="; or ".join(filter(None, (_HOST_HINT, each.hint)))) for each in cured}
+    return replace(app, vm_limitations=cured, warnings=tuple(hinted.get(each, each) for each in app.warnings))
+
+
+def _limitations(warnings: Sequence[Finding]) -> list[Finding]:
+    return [each for each in warnings if each.is_limitation]
 
 
 def _docker_volumes(project: Project) -> dict[str, str]:

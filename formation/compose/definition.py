@@ -42,11 +42,6 @@ class Omission:
     name: str
     """A mount point, a device or a key."""
 
-    @property
-    def is_device(self) -> bool:
-        """Whether the service would have it on the host."""
-        return self.name.startswith("/dev/")
-
 
 @dataclass(frozen=True, slots=True)
 class Finding:
@@ -298,6 +293,8 @@ class AppDefinition:
     """Whether the caller has chosen the host's kernel or a VM; None: a deployed app stays where it is."""
     vm_errors: tuple[Finding, ...] = ()
     """Why it can run only on the host."""
+    vm_limitations: tuple[Finding, ...] = ()
+    """The limitations among its warnings that it would not have on the host."""
 
     @property
     def is_on_host(self) -> bool:

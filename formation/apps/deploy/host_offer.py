@@ -1,4 +1,4 @@
-"""Offers to run an app on its node's kernel, where a VM would be emulated or would lack the host's GPU."""
+"""Offers to run an app on its node's kernel, where a VM would be emulated or would limit a service."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ def _find_reason(session: AppSession, app: AppDefinition) -> str:
     shown = get_access(session.api, session.owner, session.name)
     if shown is None or not shown.get("is_root") or HOST_KERNEL in connected_node(shown)["obstacles"]:
         return ""
-    if lacking := next((each.omission for each in app.warnings if each.omission and each.omission.is_device), None):
-        return f"a VM has no {lacking.name} for {lacking.service}"
+    if app.vm_limitations:
+        return f"the host avoids a limitation of {app.vm_limitations[0].message}"
     node = next(each for each in session.nodes() if each["node_id"] == shown["node_id"])
     return (
         ""

@@ -10,12 +10,13 @@ from pathlib import Path
 from typing import Any
 
 from formation.apps.deploy.copied import prepare_copied
-from formation.cli.apps.options import accept_definition, read_definition, remap_definition
+from formation.cli.apps.options import accept_definition, read_definition
 from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Format
 from formation.client.images.names import docker_reference
-from formation.compose.definition import AccessRequest, AppDefinition, Finding
+from formation.compose.app import load_app, mapped_for
+from formation.compose.definition import AccessRequest, AppDefinition, Finding, Location
 from formation.compose.load.discovery import default_env_files, read_variables
 from formation.compose.load.model import ComposeError, Report
 from formation.compose.load.project import load_project
@@ -38,6 +39,8 @@ class _Checked:
     app: AppDefinition | None
     errors: Sequence[Finding]
     warnings: Sequence[Finding]
+    host_reasons: Sequence[Finding] = ()
+    """The errors and limitations in a VM because of which it was checked for the host."""
 
     def obstacles(self, *, strict: bool) -> Sequence[Finding]:
         return (*self.errors, *self.warnings) if strict else self.errors
@@ -46,6 +49,8 @@ class _Checked:
         return {
             "app": self.app.name if self.app else "",
             "ok": not self.obstacles(strict=strict),
+            "is_on_host": bool(self.app and self.app.is_on_host),
+            "host_reasons": [_record(finding) for finding in self.host_reasons],
             "services": [service.name for service in self.app.services] if self.app else [],
             "access": [_access_record(request) for request in self.app.access] if self.app else [],
             "errors": [_record(finding) for finding in self.errors],
@@ -63,9 +68,11 @@ def check(cli: Cli, options: ProjectOptions, arguments: Sequence[str], *, strict
         return UsageError.exit_status if checked.obstacles(strict=strict) else 0
     app = accept_definition(cli, checked.app, checked.errors, checked.warnings, strict=strict)
     if not cli.quiet:
+        _print_host_reasons(cli, app, checked.host_reasons)
         _print_access(cli, app)
         counts = (format_count(len(app.services), "service"), format_count(len(app.volumes), "volume"))
-        cli.out.line(f"{app.name} can be deployed: {', '.join(counts)}, {format_count(len(checked.warnings), 'warning')}")
+        verdict = f"{app.name} can be deployed{' on the host' if app.is_on_host else ''}"
+        cli.out.line(f"{verdict}: {', '.join(counts)}, {format_count(len(checked.warnings), 'warning')}")
     return 0
 
 
@@ -90,14 +97,17 @@ def override(cli: Cli, options: ProjectOptions, services: Sequence[str], *, stri
 
 
 def _checked(options: ProjectOptions, services: Sequence[str], on_host: bool | None) -> _Checked:
-    """Unless the user has chosen, check an app for the host if `up` would offer that for its devices or system paths."""
-    app, errors, warnings = read_definition(options, services, may_use_host=on_host is not False)
-    if app is not None and on_host is not False:
-        gains = on_host is None and any(each.omission and each.omission.is_device for each in warnings)
-        other = remap_definition(app, is_on_host=True) if on_host or gains else None
-        if other is not None and (on_host or other[0] is not None):
-            app, errors, warnings = other
-    return _Checked(app, errors if app is None else _source_errors(app), warnings)
+    """Unless the user has chosen, check an app for the host if that cures an error or a limitation."""
+    try:
+        app = options.read(
+            load_app, profiles=options.profiles or (), services=services, may_use_host=on_host is None, is_on_host=bool(on_host)
+        )
+        host_reasons = (*app.vm_errors, *app.vm_limitations) if on_host is None else ()
+        if host_reasons:
+            app = mapped_for(app, is_on_host=True)
+    except ComposeError as exc:
+        return _Checked(None, exc.findings, exc.warnings)
+    return _Checked(app, _source_errors(app), app.warnings, host_reasons)
 
 
 def _surveyed_projects(cli: Cli, options: ProjectOptions, arguments: Sequence[str]) -> list[Path]:
@@ -150,7 +160,7 @@ def _summary(checked: _Checked, *, strict: bool) -> tuple[str, str]:
     if (obstacles := checked.obstacles(strict=strict)) or checked.app is None:
         return "blocked", _reasons(obstacles)
     if limitations := [finding for finding in checked.warnings if finding.is_limitation]:
-        return "limited", _reasons(limitations)
+        return "limited", ("on the host: " if checked.app.is_on_host else "") + _reasons(limitations)
     permissions = dict.fromkeys(request.permission for request in checked.app.access)
     return "ready", f"asks for {', '.join(permissions)}" if permissions else ""
 
@@ -174,10 +184,17 @@ def _source_errors(app: AppDefinition) -> list[Finding]:
     return errors
 
 
+def _print_host_reasons(cli: Cli, app: AppDefinition, reasons: Sequence[Finding]) -> None:
+    for each in reasons:
+        cli.out.remark(f"{_place(each.location)}: {each.message}")
+    if reasons:
+        cli.out.remark(f"The host's kernel avoids that, so {app.name} was checked for the host. For a VM, add --in-vm.")
+
+
 def _print_access(cli: Cli, app: AppDefinition) -> None:
     """These are no warnings, because nothing in the file needs to change."""
     for each in app.access:
-        place, verb = f"{os.path.relpath(each.location.path)}:{each.location.line}", "needs" if each.is_required else "asks"
+        place, verb = _place(each.location), "needs" if each.is_required else "asks"
         cli.out.remark(f"{place}: service {each.service} {verb} to {describe_permission(each.permission)}, for {each.origin}")
     permissions = dict.fromkeys(each.permission for each in app.access)
     if app.is_on_host:
@@ -186,6 +203,10 @@ def _print_access(cli: Cli, app: AppDefinition) -> None:
         cli.out.remark(f"That is blocked until you confirm it in formation up, or run: {allow_command(app.name, permissions)}")
     if any(map(destination_of, permissions)):
         cli.out.remark("Addresses in the setting node.vm_reach are open to every VM, and need no permission.")
+
+
+def _place(location: Location) -> str:
+    return f"{os.path.relpath(location.path)}:{location.line}"
 
 
 def _access_record(request: AccessRequest) -> dict[str, str | int]:
@@ -200,4 +221,10 @@ def _access_record(request: AccessRequest) -> dict[str, str | int]:
 
 
 def _record(finding: Finding) -> dict[str, str | int]:
-    return {"file": str(finding.location.path), "line": finding.location.line, "message": finding.message, "hint": finding.hint}
+    return {
+        "file": str(finding.location.path),
+        "line": finding.location.line,
+        "message": finding.message,
+        "hint": finding.hint,
+        "is_limitation": finding.is_limitation,
+    }

@@ -31,6 +31,7 @@ _HOST = re.compile(
 _GUEST_DEVICES = re.compile(r"/dev/(null|zero|full|u?random|tty|ptmx|shm)")
 # All but the first are the codecs of a Raspberry Pi.
 _VIDEO_ACCELERATOR = re.compile(r"/dev/(dri(/.*)?|vchiq|vcsm(-cma)?|video1[0-2])")
+_GPU_DEVICE = re.compile(r"/dev/(nvidia|kfd).*|nvidia\.com/gpu.*")
 # On macOS, /etc, /tmp, /var and /home are links. A host folder's path must stay as it is on the node.
 _MACOS_PREFIX = re.compile(r"^(/private(?=/(etc|tmp|var)(/|$))|/System/Volumes/Data(?=/))")
 _SQLITE_MAGIC = b"SQLite format 3"
@@ -142,6 +143,16 @@ def is_video_accelerator(path: str) -> bool:
     return _VIDEO_ACCELERATOR.fullmatch(path) is not None
 
 
+def is_gpu_device(name: str) -> bool:
+    """Whether this path or CDI name is a GPU for computing."""
+    return _GPU_DEVICE.fullmatch(name) is not None
+
+
+def is_engine_path(path: str) -> bool:
+    """Whether this is where a container engine keeps its state, or containerd's socket."""
+    return any(each.fullmatch(path) for each in (_ENGINE, _ENGINE_DATA))
+
+
 def is_guest_device(path: str) -> bool:
     """Whether every container has this device."""
     return _GUEST_DEVICES.fullmatch(path) is not None
@@ -151,10 +162,10 @@ def host_dependency(source: HostPath, target: str) -> str:
     """Return why a mount makes sense only on a Docker host, or an empty string."""
     # An unset variable can turn any path into / or /etc.
     path = "" if source.is_unset or source.is_local else str(source.path)
-    if _ENGINE.fullmatch(path) or _ENGINE.fullmatch(target) or _ENGINE_DATA.fullmatch(path):
+    if is_engine_path(path) or _ENGINE.fullmatch(target):
         return "of a container engine, there is only the read-only Docker API"
     if target.endswith((".sock", ".socket")):
-        return "a socket cannot lead out of a VM"
+        return "a socket of the host needs an absolute path outside the project, and an app on the host"
     return "a VM cannot see its host's system or devices" if _HOST.fullmatch(path) else ""
 
 

@@ -27,11 +27,15 @@ class Findings(Report):
         """Record a key that is not needed, or whose absence a service does not notice."""
         self._harmless.setdefault(key, []).append(location)
 
+    def has_effect(self, key: str, location: Location) -> None:
+        """Take back one call of `no_effect`, for a key that the mapping honours at this place."""
+        if location in (locations := self._harmless.get(key, [])):
+            locations.remove(location)
+            if not locations:
+                del self._harmless[key]
+
     def summarise(self, *, is_on_host: bool = False) -> None:
         """Add the warning about the keys without effect."""
-        if is_on_host:
-            # System paths always follow the host's mounts there.
-            self._harmless.pop("volumes.bind.propagation", None)
         if not self._harmless:
             return
         first = next(iter(self._harmless.values()))[0]

@@ -52,15 +52,14 @@ _LOSSES = {
         "the Docker API is read-only, so it cannot stop services for a backup",
         "use formation app backup",
     ),
-    r"beszel-agent|glances": (
-        "it sees the CPU and memory of your services, but measures its own VM in place of the host",
-        "install it on the host to measure that",
-    ),
     r"nginx-proxy(?!-manager)|docker-gen|acme-companion": (
         "the Docker API shows no variables, so it finds no VIRTUAL_HOST",
         "give the services an x-formation.hostname, or use a proxy that reads labels",
     ),
 }
+# These read the figures of the kernel on which they run.
+_MONITOR = re.compile(r"beszel-agent|glances")
+_MONITOR_LOSS = ("it sees the CPU and memory of your services, but measures its own VM in place of the host", "")
 
 DATABASE_PORTS = {
     1433: "SQL Server",
@@ -90,8 +89,10 @@ def is_label_proxy(image_name: str) -> bool:
     return image_name in ("traefik", "caddy-docker-proxy")
 
 
-def loss_without_engine(reference: str) -> tuple[str, str] | None:
+def loss_without_engine(reference: str, *, is_on_host: bool = False) -> tuple[str, str] | None:
     """Return a warning and its hint if an image needs more than the read-only Docker API."""
+    if _MONITOR.search(reference) and not is_on_host:
+        return _MONITOR_LOSS
     return next((loss for pattern, loss in _LOSSES.items() if re.search(pattern, reference)), None)
 
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import math
-import re
 
 from formation.compose.definition import Omission
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import REFERENCE_PREFIXES, Draft
-from formation.compose.mapping.host_paths import is_guest_device, is_video_accelerator
+from formation.compose.mapping.host_paths import is_gpu_device, is_guest_device, is_video_accelerator
 from formation.compose.mapping.kernel import map_kernel_file
 from formation.compose.mapping.key_check import EXTENSION, removal_hint
 from formation.compose.mapping.storage.serial import is_serial_entry
@@ -19,7 +18,6 @@ from formation.core.spec.merged_settings import COPY_FIELDS
 from formation.core.units import MIB
 
 _RESOURCES = ("deploy", "resources")
-_GPU_DEVICES = re.compile(r"/dev/(nvidia|kfd).*|nvidia\.com/gpu.*")
 
 
 def map_devices(draft: Draft) -> None:
@@ -44,7 +42,7 @@ def map_devices(draft: Draft) -> None:
             continue
         if not source:
             draft.error(node, "one of its devices has no path on the host", "set the variable in it, or write the path")
-        elif _GPU_DEVICES.fullmatch(source):
+        elif is_gpu_device(source):
             requests.append(node)
         elif is_video_accelerator(source):
             accelerators.append(node)
@@ -80,11 +78,10 @@ def map_isolation(draft: Draft) -> None:
         ):
             continue
         if ":" in node.value or (key, node.value) == ("pid", "host"):
-            draft.refuse(
-                node, f"{key}: {node.value} is not supported: each VM has its own kernel", Omission(draft.name, "without", key)
-            )
+            why = "" if draft.is_on_host else ": each VM has its own kernel"
+            draft.refuse(node, f"{key}: {node.value} is not supported{why}", Omission(draft.name, "without", key))
         elif node.value == "host":
-            draft.warn(node, "ipc: host has no effect: the service shares memory with no process outside its VM")
+            draft.warn(node, "ipc: host has no effect: the service shares memory with no process outside its app")
         elif not (draft.grouping.is_container and node.value in ("shareable", "private")):
             draft.findings.no_effect(key, node.location)
 
@@ -93,8 +90,10 @@ def map_guest(draft: Draft) -> None:
     """Set the options of the guest that have a key of their own."""
     value = draft.node.value_at
     hosts, owner = [], draft.namespaces.get("network_mode")
+    # The host has no interface with the gateway's address.
+    gateway = "127.0.0.1" if draft.host.shares_network else str(HOST_GATEWAY)
     for name, node in draft.at("extra_hosts").entries.items() if draft.node.get("extra_hosts") else ():
-        hosts += [(name, str(HOST_GATEWAY) if address == "host-gateway" else address) for address in node.plain()]
+        hosts += [(name, gateway if address == "host-gateway" else address) for address in node.plain()]
     draft.guest |= {
         "hostname": owner.node.value_at("hostname", default=owner.vm_name) if owner else value("hostname", default=""),
         "extra_hosts": tuple(hosts),

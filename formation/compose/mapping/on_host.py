@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Iterator
 
@@ -9,13 +10,15 @@ from msgspec.structs import replace
 
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import Draft
-from formation.compose.mapping.host_paths import is_guest_device, is_video_accelerator
+from formation.compose.mapping.grouping.layout import HOOK_KEYS
+from formation.compose.mapping.host_paths import is_engine_path, is_gpu_device, is_guest_device, is_video_accelerator
 from formation.compose.mapping.kernel import map_kernel_file
 from formation.compose.mapping.key_check import removal_hint
 from formation.compose.mapping.network.lan_options import requires_lan
 from formation.compose.mapping.network.lans import uses_host_network
 from formation.compose.mapping.storage.mount import normalised
 from formation.compose.mapping.storage.serial import is_serial_entry
+from formation.core.model.guest_path import is_at_or_below
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.host.access import (
@@ -36,6 +39,8 @@ from formation.core.model.workload.host.on_host import NEED_COUNT_MAX, HostDevic
 from formation.core.model.workload.host.rights import host_permissions, need_permissions
 
 _NVIDIA = "nvidia.com/gpu="
+# The start of a device's CDI name, by the driver of its reservation.
+_CDI_PREFIXES = {"": _NVIDIA, "nvidia": _NVIDIA, "amd": "amd.com/gpu=", "cdi": ""}
 # These reach a service at its address on the mesh or the LAN, which it does not have in the host's network.
 _ADDRESS_SETTINGS = ("lan_address", "hostname", "tcp")
 _KEYS = {
@@ -48,6 +53,10 @@ _KEYS = {
     PRIVILEGED: "privileged",
 }
 _RUN_DIRECTORIES = ("/run", "/var/run")
+# Devices and sockets work although their mount is read-only.
+_NOT_WRITTEN = re.compile(r"/dev(/.*)?|/(var/)?run/.*|/tmp/\.X11-unix.*|.*\.sock(et)?")
+# As in pack/guest/on_host/kernel.c: the settings of the IPC and UTS namespaces.
+_OWN_SYSCTL = re.compile(r"fs\.mqueue\..*|kernel\.((host|domain)name|msg(max|mnb|mni)|sem|shm(all|max|mni|_rmid_forced))")
 
 
 def map_host_needs(draft: Draft) -> None:
@@ -55,25 +64,27 @@ def map_host_needs(draft: Draft) -> None:
     for node in draft.at("devices").elements:
         _map_device(draft, node)
     names = list(_reserved_devices(draft))
-    rules = [" ".join(node.value.split()) for node in draft.at("device_cgroup_rules").elements]
-    for rule in (each for each in rules if not re.fullmatch(DEVICE_RULE_PATTERN, each)):
-        draft.error(draft.at("device_cgroup_rules"), f"{rule[:80]!r} is not a device rule", "write it like `c 189:* rmw`")
     draft.host = replace(
         draft.host,
         cdi_devices=tuple(dict.fromkeys((*draft.host.cdi_devices, *names))),
-        device_rules=tuple(each for each in dict.fromkeys(rules) if re.fullmatch(DEVICE_RULE_PATTERN, each)),
-        shares_pids=_outermost(draft, "pid").node.value_at("pid") == "host",
-        shares_network=_has_host_network(_outermost(draft, "network_mode")),
+        device_rules=tuple(dict.fromkeys(_device_rules(draft))),
+        shares_pids=draft.namespaces.get("pid", draft).node.value_at("pid") == "host",
+        shares_network=_has_host_network(draft.namespaces.get("network_mode", draft)),
     )
     needs = draft.host
     if max(map(len, (needs.devices, needs.mounts, needs.device_rules, needs.cdi_devices))) > NEED_COUNT_MAX:
         draft.error(draft.node, f"it has more than {NEED_COUNT_MAX} devices or system paths", "name their directory instead")
+    _report_hidden_mounts(draft)
+    _report_withheld_rights(draft)
 
 
 def add_host_device(draft: Draft, node: Node, *, source: str, target: str, access: str = "rwm") -> None:
     """Give a service a device file, or a directory of them."""
     if not re.fullmatch("[rwm]{1,3}", access):
         draft.error(node, f"{access[:40]!r} is not a device's permissions", "write some of r, w and m")
+    elif not is_device(target):
+        # A container's root is mounted without devices.
+        draft.error(node, f"the device {source[:80]} cannot be at {target[:80]!r}", "give it a path below /dev")
     elif _is_valid(draft, node, source, target):
         device = HostDevice(source=source, path=target, access=access, is_optional=is_video_accelerator(source))
         draft.host = replace(draft.host, devices=(*(each for each in draft.host.devices if each.path != target), device))
@@ -81,14 +92,25 @@ def add_host_device(draft: Draft, node: Node, *, source: str, target: str, acces
 
 def add_host_mount(draft: Draft, node: Node, *, source: str, target: str) -> None:
     """Give a service a path of the host's system."""
-    if target in _RUN_DIRECTORIES:
+    if source in _RUN_DIRECTORIES and target in _RUN_DIRECTORIES:
         # The runtime has its own files there. Such a mount is meant for the engine's socket.
         draft.docker_sockets[f"{target}/docker.sock"] = node
         draft.warn(node, f"of {source}, it gets only the Docker socket", "mount any other socket by its own path")
+    elif any(target == each or is_at_or_below(target, f"{each}/formation") for each in _RUN_DIRECTORIES):
+        draft.error(node, f"{target[:80]} is reserved for the runtime", "choose another mount point")
     elif _is_valid(draft, node, source, target):
         draft.host = replace(draft.host, mounts=(*draft.host.mounts, HostMount(source=source, path=target)))
-        if not node.value_at("read_only") and not is_device(source) and not re.match(r"/(var/)?run/|.*\.sock", source):
-            draft.warn(node, f"{source} is mounted read-only, like all of the host's system", "add :ro")
+        if propagation := node.get("bind", "propagation"):
+            # A system path always follows the host's mounts.
+            draft.findings.has_effect("volumes.bind.propagation", propagation.location)
+        if is_engine_path(source):
+            message = f"{source} belongs to another container engine, so it finds none of Formation's apps there"
+            draft.warn(node, message, "let it read them through the Docker socket", is_limitation=True)
+        elif not (node.value_at("read_only") or _NOT_WRITTEN.fullmatch(source)):
+            hint = "add :ro, or if it must write there, mount a directory outside the system"
+            message = f"{source} is mounted read-only, like all of the host's system"
+            # Monitors often mount these two without :ro, but only read them.
+            draft.warn(node, message, hint, is_limitation=source not in ("/proc", "/sys"))
 
 
 def request_host_access(draft: Draft, container: ContainerOptions) -> ContainerOptions:
@@ -109,6 +131,8 @@ def _map_device(draft: Draft, node: Node) -> None:
         target, access = source, target
     if is_serial_entry(node) or map_kernel_file(draft, node, source=source, target=target):
         return
+    if "gpus" in draft.settings and is_gpu_device(source):
+        return
     if re.fullmatch(CDI_NAME_PATTERN, source):
         draft.host = replace(draft.host, cdi_devices=(*draft.host.cdi_devices, source))
     elif is_guest_device(source) and target == source:
@@ -121,6 +145,14 @@ def _map_device(draft: Draft, node: Node) -> None:
         draft.error(node, "one of its devices has no path on the host", "set the variable in it, or write the path")
 
 
+def _device_rules(draft: Draft) -> Iterator[str]:
+    for node in draft.at("device_cgroup_rules").elements:
+        if re.fullmatch(DEVICE_RULE_PATTERN, rule := " ".join(node.value.split())):
+            yield rule
+        else:
+            draft.error(node, f"{rule[:80]!r} is not a device rule", "write it like `c 189:* rmw`")
+
+
 def _reserved_devices(draft: Draft) -> Iterator[str]:
     """Yield the CDI names of the GPUs that other keys than `devices` ask for."""
     if "gpus" in draft.settings:
@@ -130,18 +162,7 @@ def _reserved_devices(draft: Draft) -> Iterator[str]:
     if gpus and gpus.value and not gpus.elements:
         yield f"{_NVIDIA}all"
     for node in requests:
-        ids, count = node.value_at("device_ids", default=()), str(node.value_at("count", default="all"))
-        if node.value_at("driver") == "cdi":
-            names = list(ids)
-        elif "gpu" in node.value_at("capabilities", default=("gpu",)) or node.value_at("driver") == "nvidia":
-            numbers = range(min(int(count), NEED_COUNT_MAX)) if count.isdecimal() else ("all",)
-            names = [f"{_NVIDIA}{each}" for each in ids or numbers]
-        else:
-            names = [""]
-        if all(re.fullmatch(CDI_NAME_PATTERN, each) for each in names):
-            yield from names
-        else:
-            draft.error(node, "only GPUs and CDI devices can be reserved", removal_hint("devices"))
+        yield from _reservation_names(draft, node)
     if (runtime := draft.node.get("runtime")) and runtime.value != "nvidia":
         draft.findings.no_effect("runtime", runtime.location)
     elif runtime and not (requests or gpus):
@@ -150,12 +171,42 @@ def _reserved_devices(draft: Draft) -> Iterator[str]:
         yield from (each for each in names if re.fullmatch(CDI_NAME_PATTERN, each))
 
 
-def _outermost(draft: Draft, key: str) -> Draft:
-    """Return the service whose namespace this one has in the end."""
-    seen = [draft]
-    while (owner := seen[-1].namespaces.get(key)) is not None and owner not in seen:
-        seen.append(owner)
-    return seen[-1]
+def _reservation_names(draft: Draft, node: Node) -> list[str]:
+    driver, ids = node.value_at("driver") or "", node.value_at("device_ids", default=())
+    count = str(node.value_at("count", default="all"))
+    if driver not in _CDI_PREFIXES or not (driver or "gpu" in node.value_at("capabilities", default=("gpu",))):
+        draft.error(node, "only NVIDIA's and AMD's GPUs and CDI devices can be reserved", removal_hint("devices"))
+        return []
+    numbers = range(min(int(count), NEED_COUNT_MAX)) if count.isdecimal() else ("all",)
+    names = [f"{_CDI_PREFIXES[driver]}{each}" for each in ids or numbers]
+    if not all(re.fullmatch(CDI_NAME_PATTERN, each) for each in names):
+        draft.error(node, "its device_ids are missing or invalid", f"write a GPU's number, or for cdi a name like {_NVIDIA}0")
+        return []
+    return names
+
+
+def _report_hidden_mounts(draft: Draft) -> None:
+    """The runtime mounts the host's system paths last."""
+    outer = {each.path: each.source for each in draft.host.mounts[:NEED_COUNT_MAX] if not is_device(each.path)}
+    for node in draft.at("volumes").elements:
+        target = normalised(node.value_at("target", default=""))
+        for path, source in outer.items() if target not in outer else ():
+            is_same = normalised(node.value_at("source") or "") == posixpath.join(source, target.removeprefix(f"{path}/"))
+            if is_at_or_below(target, path) and not is_same:
+                message = f"the host's {source} hides its mount at {target}"
+                draft.warn(node, message, f"move that mount out of {path}", is_limitation=True)
+
+
+def _report_withheld_rights(draft: Draft) -> None:
+    """Report what a service may do to a VM's kernel, but not to the host's."""
+    for name in draft.node.value_at("sysctls", default={}):
+        if not (_OWN_SYSCTL.fullmatch(name) or (name.startswith("net.") and not draft.host.shares_network)):
+            message = f"the sysctl {name[:80]} is not set, because it would change the whole host"
+            draft.warn(draft.at("sysctls", name), message, "set it in the host's /etc/sysctl.d", is_limitation=True)
+    for hook in (each for key in HOOK_KEYS for each in draft.at(key).elements):
+        if hook.value_at("privileged") and not draft.node.value_at("privileged"):
+            message = "on the host, a privileged hook has only the rights of its service"
+            draft.warn(hook, message, "give the service what the hook needs with cap_add", is_limitation=True)
 
 
 def _has_host_network(draft: Draft) -> bool:

@@ -68,7 +68,7 @@ def map_project(project: Project, history: History) -> AppDefinition:
     drafts = _drafts(project, project.section("services"), defaults, findings)
     without_replicas = [drafts.pop(name) for name, draft in list(drafts.items()) if lifecycle.replica_range(draft) == (0, 0)]
     for draft in without_replicas:
-        draft.warn(draft.node, "it has no replicas, so it gets no VM and loses any that it has; its volumes are kept")
+        draft.warn(draft.node, "it has no replicas, so it does not run, and is removed if it is deployed; its volumes are kept")
     if (left_out := leave_out_updaters(drafts)) and not drafts:
         findings.raise_errors()
         return AppDefinition(name=app, directory=project.directory, services=(), warnings=tuple(findings.warnings))

@@ -37,7 +37,7 @@ def map_size(draft: Draft) -> None:
     draft.fields["sizing"] = _map_memory(draft, _map_cpus(draft))
     for name, high, key in (("vcpus", VCPUS_MAX, "cpus"), ("memory_mib", MEMORY_MIB_MAX, "memory")):
         if draft.fields[name] > high:
-            draft.error(draft.node, f"its limit for {key} is more than a VM can have", f"set {key} in {EXTENSION}")
+            draft.error(draft.node, f"its limit for {key} is more than a service can have", f"set {key} in {EXTENSION}")
             draft.fields |= {name: high, "sizing": Sizing()}
     if "disk" in draft.settings:
         draft.fields["disk_gib"] = draft.setting("disk")

@@ -114,7 +114,7 @@ def _protection(key: str, draft: Draft, containers: Sequence[Draft]) -> Setting 
     values += [each.setting(key, _DEFAULTS_WITH_DATA.get(key)) for each in owners]
     value = merged(key, [each for each in values if each is not None] or [given[0].value])
     for each in (each for each in containers if each.own_setting(key) not in (None, value)):
-        message = f"its {key} has no effect, because a stricter value applies to other data in the app VM"
+        message = f"its {key} has no effect, because a stricter value applies to other data of the app"
         each.warn(each.settings[key].node, message, f"set {key} in the top-level {EXTENSION}")
     # A copy policy must be recorded although the volumes are not all known yet.
     return replace(given[0], value=value, is_default=key not in COPY_FIELDS)

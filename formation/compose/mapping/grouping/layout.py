@@ -83,7 +83,8 @@ class Layout:
         is_wanted = is_required or self._prefers_app_vm(group, is_whole=is_whole)
         for draft, why in obstacles.items():
             if is_required or (len(group) > 1 and draft.own_setting("vm") == "own"):
-                message = f"it must run in the app VM because {self._reason(draft, group)}, but cannot because {why}"
+                place = "on the host" if self.history.is_on_host else "in the app VM"
+                message = f"it must run {place} because {self._reason(draft, group)}, but cannot because {why}"
                 draft.error(draft.node, message, "remove one of the two causes")
         for draft in group:
             if is_wanted and not obstacles:

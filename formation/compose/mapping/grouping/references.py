@@ -66,7 +66,7 @@ def _find(draft: Draft, key: str, node: Node, text: str, drafts: Mapping[str, Dr
         other = next((each for each in drafts.values() if text.removeprefix("container:") in _container_names(each)), None)
     if other is None and key == "network_mode" and text.startswith("container:"):
         # Without the key, a service that is meant to be behind a VPN would run without one.
-        message = f"{key}: {text[:80]} is not an active service of this app, and another app's network is in another VM"
+        message = f"{key}: {text[:80]} is not an active service of this app, and another app's network cannot be joined"
         draft.error(node, message, "make the two projects one, as with `include:` in one file, and write `service:NAME`")
     elif other is None:
         draft.error(node, f"{key}: {text[:80]} is not an active service of this app", removal_hint(key))

@@ -33,14 +33,18 @@ _HINT = f"it applies in the app VM: `{EXTENSION}: {{vm: shared}}`"
 def map_addressing(draft: Draft, options: ContainerOptions | None, drafts: Sequence[Draft]) -> ContainerOptions | None:
     """Return a service's container options, if it has any, with `ipv4_address`, `dns` and `dns_search`."""
     addresses = tuple(dict.fromkeys(_fixed_addresses(draft, drafts)))
-    if options is None or options.network_of:
-        for key in filter(draft.node.value_at, ("dns", "dns_search")):
-            why = "it uses another service's network" if options else "the guest uses its node's resolver"
-            draft.warn(draft.at(key), f"{key} is ignored: {why}", "move it to that service" if options else _HINT)
-        return options
-    return replace(
-        options, fixed_addresses=addresses, name_servers=_name_servers(draft, drafts), search_domains=_search_domains(draft)
-    )
+    if options is None:
+        why, hint = "the guest uses its node's resolver", _HINT
+    elif draft.host.shares_network:
+        why, hint = "in the host's network, it uses the host's resolver", ""
+    elif options.network_of:
+        why, hint = "it uses another service's network", "move it to that service"
+    else:
+        servers, domains = _name_servers(draft, drafts), _search_domains(draft)
+        return replace(options, fixed_addresses=addresses, name_servers=servers, search_domains=domains)
+    for key in filter(draft.node.value_at, ("dns", "dns_search")):
+        draft.warn(draft.at(key), f"{key} is ignored: {why}", hint)
+    return options
 
 
 def _stated(draft: Draft, key: str) -> list[tuple[Node, Node]]:

@@ -77,9 +77,8 @@ def map_networks(draft: Draft, chosen: Mapping[str, str]) -> dict[str, bool]:
     mode, at = draft.node.value_at("network_mode", default=""), draft.at("network_mode")
     attached = draft.at("networks").entries if draft.node.get("networks") and not uses_host_network(draft) else {}
     if mode not in ("", "host", "none", "bridge", "default") and not mode.startswith(REFERENCE_PREFIXES):
-        draft.error(
-            at, f"network_mode: {mode} is not supported: each VM has its own network stack", removal_hint("network_mode")
-        )
+        why = "" if draft.is_on_host else ": each VM has its own network stack"
+        draft.error(at, f"network_mode: {mode} is not supported{why}", removal_hint("network_mode"))
     if not attached and mode != "none":
         attached = {"default": at.derive({})}
     networks = {}

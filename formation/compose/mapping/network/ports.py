@@ -36,6 +36,8 @@ def map_ports(draft: Draft) -> None:
         draft.warn(draft.at("ports"), "its ports are not published, as in Docker, because it answers at its own address")
         nodes = []
     if draft.host.shares_network:
+        if nodes:
+            draft.findings.no_effect("ports", draft.at("ports").location)
         nodes = []
     elif uses_host_network(draft):
         nodes = [*nodes, *_exposed_ports(draft, nodes)]
@@ -86,7 +88,7 @@ def _read_entries(draft: Draft, nodes: Sequence[Node]) -> list[Entry] | None:
     if draft.grouping.is_container and len(entries) <= RELAYED_COUNT_MAX:
         entries, relayed = split_relayed(entries)
     if len({entry.port for entry in entries}) > PUBLISH_COUNT_MAX or len(relayed) > RANGE_COUNT_MAX:
-        limits = f"a service can publish {PUBLISH_COUNT_MAX}, or {RELAYED_COUNT_MAX} with ranges in the app VM"
+        limits = f"a service can publish {PUBLISH_COUNT_MAX}, or {RELAYED_COUNT_MAX} with ranges as a container"
         hint = "narrow the ranges, for example with `ports: !override` in compose.override.yaml"
         draft.error(draft.at("ports"), f"it publishes {count} ports, and {limits}", hint)
         return None

@@ -45,7 +45,7 @@ def map_reach(draft: Draft) -> None:
             # The node also resolves this name, but only for guests on the mesh.
             hosts = draft.guest["extra_hosts"] = (*hosts, (HOST_NAME, str(HOST_GATEWAY)))
         if _is_in(host, [_GUEST_NETWORK]):
-            message = f"it cannot reach {host}, because guests use {_GUEST_NETWORK} themselves"
+            message = f"it cannot reach {host}, because Formation uses {_GUEST_NETWORK} within each app"
             draft.warn(node, message, "give that machine a further address outside this range", is_limitation=True)
             continue
         for permission in permissions_to_reach(host, port):

@@ -39,7 +39,7 @@ class Binds:
             hint = f"create it, or use {mount.override('data')}"
             mount.draft.error(mount.node, f"{bind.source.identity} does not exist", hint)
         elif bind.content is Content.SPECIAL:
-            message = f"{bind.source.identity} is a socket, pipe or device, so it cannot be copied into the VM"
+            message = f"{bind.source.identity} is a socket, pipe or device, so it cannot be copied"
             mount.draft.error(mount.node, message, f"drop it with {mount.override('skip')}")
         elif self._kinds.is_copied(bind):
             self._map_copy(bind)
@@ -133,7 +133,7 @@ class Binds:
                 place = "" if is_file else place
             self._uses.add(mount, volume, origin=shown, place=place)
         elif content is Content.UNREADABLE:
-            draft.error(mount.node, f"{shown} cannot be read, so it cannot be copied into the VM", f"choose {choices}")
+            draft.error(mount.node, f"{shown} cannot be read, so it cannot be copied", f"choose {choices}")
         elif not (mount.action or source.is_local or bind.is_file):
             draft.error(mount.node, f"{shown} is outside the project, so it is not copied unasked", f"choose {choices}")
         else:

@@ -62,7 +62,8 @@ def map_docker_sockets(draft: Draft) -> tuple[str, ...]:
     draft.request_access(node, DOCKER_API, "its Docker socket", is_required=needs_docker_api(draft))
     _warn_of_loss(draft, node)
     if draft.node.value_at("network_mode") == "host" and is_label_proxy(draft.image_name):
-        message = "with network_mode: host, it reaches only the containers in this project's default network"
+        reached = "published ports" if draft.host.shares_network else "the containers in this project's default network"
+        message = f"with network_mode: host, it reaches only {reached}"
         draft.warn(draft.at("network_mode"), message, HOST_PROXY_HINT, is_limitation=True)
     return tuple(sockets)
 
@@ -81,7 +82,9 @@ def map_labels(draft: Draft, *, older_nodes: Sequence[str]) -> None:
 
 
 def _warn_of_loss(draft: Draft, node: Node) -> None:
-    if loss := loss_without_engine(draft.node.value_at("image", default=draft.name)):
+    if loss := loss_without_engine(
+        draft.node.value_at("image", default=draft.name), is_on_host=draft.is_on_host and draft.grouping.is_container
+    ):
         draft.warn(node, *loss, is_limitation=True)
 
 

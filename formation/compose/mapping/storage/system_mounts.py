@@ -13,6 +13,7 @@ from formation.compose.mapping.storage.docker_api import is_docker_socket
 from formation.compose.mapping.storage.mount import Mount, map_tmpfs
 from formation.compose.mapping.storage.serial import add_serial_device, is_serial
 from formation.compose.mapping.storage.volume_uses import Use, Uses
+from formation.core.model.workload.host.access import is_device
 from formation.core.model.workload.private import PrivateFile
 
 _SCRATCH = re.compile(r"/tmp|/dev/shm(/.*)?")  # noqa: S108 - it only recognises them
@@ -35,11 +36,11 @@ def map_system_mount(uses: Uses, mount: Mount, source: HostPath) -> bool:
         if mount.target == path:
             draft.findings.no_effect(f"the mount of {path}", mount.node.location)
         else:
-            draft.warn(mount.node, f"{path} is replaced by a directory in the guest's memory")
+            draft.warn(mount.node, f"{path} is replaced by a directory in memory")
             map_tmpfs(draft, mount.target, mount.node, "exec")
     elif (mount.target == path and is_provided(source.path)) or {path, mount.target} == {"/dev/random", "/dev/urandom"}:
         draft.findings.no_effect(f"the mount of {path}", mount.node.location)
-    elif is_video_accelerator(path) and draft.is_on_host:
+    elif is_video_accelerator(path) and draft.is_on_host and is_device(mount.target):
         add_host_device(draft, mount.node, source=path, target=mount.target)
     elif is_video_accelerator(path):
         draft.omit(mount.node, f"{path} is not mounted, so it runs without hardware acceleration for video", omission)
@@ -47,7 +48,7 @@ def map_system_mount(uses: Uses, mount: Mount, source: HostPath) -> bool:
         add_serial_device(draft, mount.node, source=path, target=mount.target)
     elif path == "/dev/null":
         draft.files.append(PrivateFile(path=mount.target, content=b""))
-    elif path and draft.is_on_host and host_dependency(source, mount.target):
+    elif path and draft.is_on_host and (host_dependency(source, mount.target) or _is_read_below_dev(mount)):
         add_host_mount(draft, mount.node, source=path, target=mount.target)
     elif path and (feature := feature_of_socket(draft.image_name, source.path.name)):
         draft.omit(mount.node, f"{path} is not mounted, so it runs without {feature}", omission)
@@ -56,3 +57,8 @@ def map_system_mount(uses: Uses, mount: Mount, source: HostPath) -> bool:
     else:
         return False
     return True
+
+
+def _is_read_below_dev(mount: Mount) -> bool:
+    """Dashboards mount a disk's directory at its device's name to show its free space. A host folder cannot be there."""
+    return mount.is_read_only and mount.target.startswith("/dev/") and not _SCRATCH.fullmatch(mount.target)

@@ -77,7 +77,7 @@ class Uses:
         )
         self.all.append(use)
         if mount.target in _IN_MEMORY:
-            draft.warn(mount.node, f"{mount.target} is in the guest's memory, so {origin} is not mounted there")
+            draft.warn(mount.node, f"{mount.target} is in memory, so {origin} is not mounted there")
             return False
         with draft.checking(mount.node):
             check_volumes((volume,))

@@ -36,7 +36,7 @@ def test_warning_fails_only_a_strict_check(capsys: pytest.CaptureFixture[str]) -
 
 
 def test_each_error_has_its_file_line_and_hint(capsys: pytest.CaptureFixture[str]) -> None:
-    assert check(REFUSED) == 2
+    assert check(REFUSED, "--in-vm") == 2
     out, err = capsys.readouterr()
     assert (out, "hunter2" in err) == ("", False)
     assert "compose.yaml:7: service web: pid: host is not supported" in err
@@ -44,12 +44,50 @@ def test_each_error_has_its_file_line_and_hint(capsys: pytest.CaptureFixture[str
 
 
 def test_json_lists_the_findings(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert check(REFUSED, "-o", "json") == 2
+    assert check(REFUSED, "--in-vm", "-o", "json") == 2
     result = json.loads(capsys.readouterr().out)
     assert (result["ok"], len(result["warnings"])) == (False, 1)
     assert [(error["file"], error["line"]) for error in result["errors"]] == [
         (str(tmp_path / "compose.yaml"), n) for n in (7, 8)
     ]
+
+
+@pytest.mark.parametrize("flags", [(), ("--on-host",)])
+def test_error_that_the_host_cures_is_not_shown_beside_others(flags, capsys: pytest.CaptureFixture[str]) -> None:
+    assert check(REFUSED, *flags) == 2
+    err = capsys.readouterr().err
+    assert ("unknown key 'prots'" in err, "pid" in err, "VM" in err) == (True, False, False)
+
+
+def test_errors_of_a_check_for_the_host_do_not_mention_a_vm(capsys: pytest.CaptureFixture[str]) -> None:
+    assert check(WARNED + "    prots: [80]\n", "--on-host") == 2
+    assert "VM" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("key", "reason", "status_in_vm"),
+    [("pid: host", "pid: host is not supported", 2), ("devices: [/dev/dri]", "a VM has no /dev/dri", 0)],
+)
+def test_check_says_why_it_chose_the_host(key: str, reason: str, status_in_vm: int, capsys: pytest.CaptureFixture[str]) -> None:
+    text = f"{WARNED}    {key}\n"
+    assert check(text) == 0
+    out, err = capsys.readouterr()
+    assert out == "shop can be deployed on the host: 1 service, 0 volumes, 1 warning\n"
+    assert (f"compose.yaml:7: service web: {reason}" in err, "formation up --on-host" in err) == (True, True)
+
+    assert check(text, "--json") == 0
+    result = json.loads(capsys.readouterr().out)
+    assert (result["is_on_host"], [each["line"] for each in result["host_reasons"]]) == (True, [7])
+
+    assert check(text, "--in-vm", "--json") == status_in_vm
+    result = json.loads(capsys.readouterr().out)
+    assert (result["is_on_host"], result["host_reasons"]) == (False, [])
+
+
+def test_limitation_that_the_host_has_too_leaves_the_app_in_a_vm(capsys: pytest.CaptureFixture[str]) -> None:
+    assert check("services:\n  web: {image: app, ports: ['7359:7359/udp']}\n", "--json") == 0
+    result = json.loads(capsys.readouterr().out)
+    assert (result["is_on_host"], [each["is_limitation"] for each in result["warnings"]]) == (False, [True])
 
 
 def test_what_up_could_not_copy_or_pull_is_an_error(capsys: pytest.CaptureFixture[str]) -> None:
@@ -158,7 +196,7 @@ def test_override_never_takes_a_service_out_of_its_vpn() -> None:
     ("keys", "result", "details"),
     [
         ("devices: ['${STICK}:/dev/zwave']", "blocked", "one of its devices has no path"),
-        ("volumes: ['~/disk:/dev/sda1:ro']", "blocked", "the host folder ~/disk: /dev/sda1 is reserved"),
+        ("volumes: ['~/disk:/dev/sda1']", "blocked", "the host folder ~/disk: /dev/sda1 is reserved"),
         ("environment: [ROUTER=https://10.0.2.1]", "limited", "cannot reach 10.0.2.1"),
         ("volumes: ['~/disk:/TV Shows:ro', '~/disk:/data', '~/disk:/run/Séries']", "ready", ""),
         ("deploy: {mode: global}", "ready", ""),

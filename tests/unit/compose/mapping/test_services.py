@@ -136,7 +136,7 @@ def test_harmless_keys_share_one_warning(tmp_path: Path) -> None:
         ("devices: [/dev/dri]", "", "without hardware acceleration"),
         ("gpus: all, x-formation: {gpus: A100}", "", "kernel driver"),
         ("privileged: true", "", "privileged applies only within the app VM"),
-        ('volumes: ["./run:/var/run"]', "", "in the guest's memory"),
+        ('volumes: ["./run:/var/run"]', "", "is in memory"),
         ("build: ./absent", "", "pulled and not built"),
     ],
 )

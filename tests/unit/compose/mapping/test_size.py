@@ -47,4 +47,4 @@ def test_a_size_at_the_top_level_is_fixed(tmp_path):
 
 @pytest.mark.parametrize("keys", ["cpus: 1e9", "mem_reservation: 900000g", resources(reservations="cpus: 500")])
 def test_an_impossible_size_is_refused(tmp_path, keys):
-    assert "more than a VM can have" in text_of(errors(tmp_path, one(keys)))
+    assert "more than a service can have" in text_of(errors(tmp_path, one(keys)))
