@@ -40,9 +40,11 @@ def _rows(parent: str, *rows: tuple[str, Support, str] | tuple[str, Support, str
 
 FULL, PARTIAL, HARMLESS, IGNORED, REFUSED = Support
 SERVICE = "services.*"
-_MANAGED = "the node manages the VM's process"
+_MANAGED = "the node manages the app's processes"
 _ON_LAN = "only for [an address on the LAN](ports.md#an-address-on-the-lan)"
 _IN_APP_VM = "only in an [app VM](#app-vms)"
+_ON_HOST = "[on the host](on-host.md#what-works)"
+_HOST_PERMISSION = "on the host, it needs a [permission](on-host.md#permissions)"
 _SWARM = "only Docker Swarm uses it"
 _METADATA = "nothing reads it"
 
@@ -59,7 +61,8 @@ ROWS = (
         ("image build extends profiles depends_on healthcheck deploy scale", FULL, ""),
         ("command entrypoint user working_dir group_add init read_only stop_signal stop_grace_period", FULL, ""),
         ("environment env_file secrets configs", FULL, "delivered as the VM's secrets"),
-        ("networks sysctls shm_size", FULL, ""),
+        ("networks shm_size", FULL, ""),
+        ("sysctls", PARTIAL, "on the host, only those of the service's own namespaces, as in Docker"),
         ("container_name hostname domainname links", FULL, "DNS names in the service's networks"),
         ("expose", FULL, "as in Docker, services in one network reach all of each other's ports"),
         ("cpus cpu_count cpu_quota cpu_period mem_limit mem_reservation", FULL, "see [size](#size)"),
@@ -71,30 +74,40 @@ ROWS = (
         (
             "network_mode",
             PARTIAL,
-            "`host` is [an address on the LAN](ports.md#an-address-on-the-lan); `container:` must name a service of the app",
+            f"`host` is real {_ON_HOST}, and in a VM [an address on the LAN](ports.md#an-address-on-the-lan); "
+            "`container:` must name a service of the app",
         ),
-        ("pid ipc", PARTIAL, "`pid: host` is refused"),
+        ("pid ipc", PARTIAL, f"`pid: host` works only {_ON_HOST}; `ipc: host` has no effect"),
         (
             "devices",
             PARTIAL,
-            "refused, except [serial ports](devices.md#serial-devices), `/dev/net/tun`, `/dev/fuse`, `/dev/urandom` "
-            "and the like; `/dev/dri` is left out, with a warning",
+            f"any path below `/dev` or CDI name {_ON_HOST}. A VM has only [serial ports](devices.md#serial-devices), "
+            "`/dev/net/tun`, `/dev/fuse`, `/dev/urandom` and the like, and leaves out `/dev/dri` with a warning",
         ),
-        ("gpus runtime", PARTIAL, "a GPU needs its model in `x-formation.gpus`; other runtimes have no effect"),
+        (
+            "gpus runtime",
+            PARTIAL,
+            f"a GPU is shared through CDI {_ON_HOST}, and in a VM needs its model in `x-formation.gpus`; "
+            "runtimes other than `nvidia` have no effect",
+        ),
         ("platform", PARTIAL, "`linux/amd64` or `linux/arm64`"),
         ("pull_policy", PARTIAL, "periodic policies are `missing`; use `up --pull`"),
-        ("cap_add", PARTIAL, "it applies to [the guest's kernel](devices.md#a-service-behind-a-vpn)"),
-        ("device_cgroup_rules", PARTIAL, "only TUN and FUSE"),
+        (
+            "cap_add",
+            PARTIAL,
+            f"in a VM, it applies to [the guest's kernel](devices.md#a-service-behind-a-vpn); {_HOST_PERMISSION}",
+        ),
+        ("device_cgroup_rules", PARTIAL, f"any rule {_ON_HOST}; in a VM, only TUN and FUSE"),
         ("labels label_file", FULL, "shown by the [Docker API](access.md#the-docker-api), and stored as secrets"),
         ("annotations attach develop", HARMLESS, _METADATA),
         ("logging", HARMLESS, "the node keeps the log"),
-        ("userns_mode uts cgroup isolation", HARMLESS, "the VM is the sandbox"),
+        ("userns_mode uts cgroup isolation", HARMLESS, "the node chooses these namespaces, also on the host"),
         ("blkio_config cgroup_parent cpu_percent cpu_shares cpu_rt_period cpu_rt_runtime cpuset", HARMLESS, _MANAGED),
         ("mem_swappiness memswap_limit oom_kill_disable oom_score_adj storage_opt", HARMLESS, _MANAGED),
         ("ulimits", FULL, "`nofile` is at most 1,048,576"),
         ("mac_address", PARTIAL, _ON_LAN),
         ("dns_opt pull_refresh_after", HARMLESS, ""),
-        ("privileged", PARTIAL, "the service sees no device of the host"),
+        ("privileged", PARTIAL, f"in a VM, the service sees no device of the host; {_HOST_PERMISSION}"),
         ("tty stdin_open cap_drop pids_limit", PARTIAL, _IN_APP_VM),
         ("security_opt", PARTIAL, f"`no-new-privileges` and `seccomp=unconfined`, {_IN_APP_VM}"),
         ("volumes_from post_start pre_stop", FULL, "the service runs in the app VM"),
@@ -143,7 +156,7 @@ ROWS = (
     *_rows(
         f"{SERVICE}.deploy.resources.reservations",
         ("cpus memory", FULL, ""),
-        ("devices", PARTIAL, "only GPUs"),
+        ("devices", PARTIAL, f"only GPUs, and CDI devices {_ON_HOST}"),
         ("generic_resources", REFUSED, _SWARM, "request a GPU with gpus in x-formation"),
     ),
     *(
@@ -181,7 +194,11 @@ ROWS = (
         ("source target read_only bind volume tmpfs", FULL, ""),
         ("consistency image", HARMLESS, ""),
     ),
-    *_rows(f"{SERVICE}.volumes.bind", ("create_host_path", FULL, ""), ("propagation recursive selinux", HARMLESS, "")),
+    *_rows(
+        f"{SERVICE}.volumes.bind",
+        ("create_host_path", FULL, ""),
+        ("propagation recursive selinux", HARMLESS, "a [system path](bind-mounts.md#system-paths) is always `rslave`"),
+    ),
     *_rows(
         f"{SERVICE}.volumes.volume",
         ("subpath", PARTIAL, "each subpath is a volume of its own"),
