@@ -42,6 +42,7 @@ RECOMMENDS = (
     "debian-archive-keyring",
     "mmdebstrap",
     "musl-tools",
+    "qemu-utils",
     "rclone",
     "restic",
     "slirp4netns",

@@ -60,10 +60,7 @@ def unit_texts(
         "environment": "\n".join(lines),
         "target": "multi-user.target" if is_system else "default.target",
     }
-    texts = {name: Template((_HERE / name).read_text()).substitute(values) for name in UNITS}
-    if is_system:
-        texts[NODE_UNIT] += "\n" + (_HERE / "hardening.conf").read_text()
-    return texts
+    return {name: Template((_HERE / name).read_text()).substitute(values) for name in UNITS}
 
 
 def environment_of(text: str) -> dict[str, str]:

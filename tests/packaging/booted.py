@@ -38,7 +38,8 @@ mount -t proc proc mnt
 mount -t sysfs -o ro sysfs sys
 mount -t cgroup2 cgroup2 sys/fs/cgroup
 mount -t tmpfs -o mode=755 dev dev
-cp -a --parents /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/tty /dev/net/tun .
+cp -a --parents /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/tty /dev/net/tun /dev/fuse /dev/loop-control .
+for number in $(seq 0 255); do mknod -m 600 dev/loop$number b 7 $number; done
 mkdir dev/pts && mount -t devpts -o newinstance,ptmxmode=666 devpts dev/pts && ln -s pts/ptmx dev/ptmx
 # The way out is for apt: a node's calls for neighbours stay here.
 nft 'table inet lab { chain out { type filter hook output priority 0; oifname tap0 udp dport != 53 drop; }; }'

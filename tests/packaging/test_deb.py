@@ -123,6 +123,22 @@ def test_a_guest_shuts_down_before_its_machine(debian: Booted) -> None:
 
 
 @pytest.mark.deep("packaging")
+def test_an_app_on_the_host_has_its_capabilities_and_shuts_down_before_its_machine(debian: Booted) -> None:
+    service = "{image: hello, restart: always, cap_add: [SYS_RAWIO], volumes: [data:/data]}"
+    inside = "formation vm exec disks-smart --"
+    debian.type(f"mkdir disks; echo '{{services: {{smart: {service}}}, volumes: {{data: }}}}' >disks/compose.yaml")
+    debian.type("formation up --on-host --yes -f disks/compose.yaml")
+    assert debian.type(f"{inside} grep CapEff /proc/1/status") == "CapEff:\t00000000a80625fb\n"
+    started = debian.type(f"{inside} cut -d' ' -f22 /proc/1/stat")
+    debian.type("systemctl restart formation", _ANSWERS, f"{inside} sh -c 'echo dear >/data/page'")
+    assert debian.type(f"{inside} cut -d' ' -f22 /proc/1/stat") == started
+    debian.reboot()
+    debian.wait_until(f"{inside} true")
+    assert debian.type(f"{inside} cat /data/page") == "dear\n"
+    debian.type("formation down -p disks --volumes --yes")
+
+
+@pytest.mark.deep("packaging")
 def test_the_service_follows_its_data_directory(debian: Booted) -> None:
     """`node install` uses the package's units, and changes nothing if they run."""
     debian.type("systemctl stop formation-guests", "mv /var/lib/formation /srv/moved", "cp /etc/formation/config.toml .")

@@ -98,7 +98,7 @@ class HostSandbox(Sandbox):
                 # Like the guard, leave these signals to the app.
                 signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
                 apply_limits()
-                _protect_from_oom_killer()
+                _raise_priority()
                 self.place = f"{self.place}/{cgroup.HELPERS}"
                 become(child_fd)
             except OSError as exc:
@@ -127,7 +127,7 @@ class HostSandbox(Sandbox):
     def enter(self) -> None:
         """Give this process the app's namespaces and root. Its working directory stays, by which the node knows it."""
         cgroup.join(self.place)
-        _protect_from_oom_killer()
+        _raise_priority()
         library = _read(_CRUN_LIBRARY)
         with syscalls.OwnedFd(os.open(".", os.O_PATH)) as folder_fd:
             call("unshare", _NAMESPACES)
@@ -167,7 +167,9 @@ def _execute(command: list[str], environment: dict[str, str], report_fd: int) ->
     os.execve(command[0], command, environment)
 
 
-def _protect_from_oom_killer() -> None:
+def _raise_priority() -> None:
+    """As in Docker, a program starts with the default niceness, which it could not regain. Its cgroup limits its share."""
+    os.setpriority(os.PRIO_PROCESS, 0, 0)
     for score in (_OOM_SCORE, "0"):
         try:
             with open("/proc/self/oom_score_adj", "w") as file:
