@@ -37,7 +37,7 @@ def is_allowed(architecture, call, argument=0, capabilities=DEFAULT):
         code, if_true, if_false, operand = step
         if code == 0x20:
             word = {0: architecture.calls[call], 4: architecture.audit_number, 16: argument}[operand]
-        is_true = word & operand if code == 0x45 else word == operand
+        is_true = {0x45: word & operand, 0x25: word > operand}.get(code, word == operand)
         index += 1 + (if_true if is_true else if_false)
     return step[3] == 0x7FFF_0000
 
