@@ -22,6 +22,7 @@ _TARGET = "usb"
 _RESTORE = ("app", "restore", "pair", "--yes", "--wait-timeout=15m")
 # A new container has a new /dev/shm.
 _IDENTITY = "cat /proc/sys/kernel/random/boot_id /dev/shm/word"
+_HOST_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _DROP_CACHES = "sync; echo 3 >/proc/sys/vm/drop_caches"
 # Identical blocks are stored once, so the random file is most of what a backup of these adds.
 _FILL = f"""
@@ -145,6 +146,28 @@ def _damaged(pack: Path) -> Iterator[None]:
         yield
     finally:
         pack.write_bytes(intact)
+
+
+def run_on_host(lab: Lab) -> None:
+    """This machine has Debian's kernel, all cgroup controllers and all capabilities, which the other tests may lack."""
+    (project := lab.cluster.folder / "native").mkdir()
+    service = {"image": "witness", "entrypoint": "httpd -f -p 80 -h /www", "stop_grace_period": "1s", "ports": ["80"]}
+    service |= {"volumes": ["files:/www/files"], "mem_limit": "64m", "pids_limit": 50, "cpus": 0.5}
+    # This claims the node.
+    command("notify", "list")
+    sizes = []
+    for size in ("1GiB", "2GiB"):
+        content = {"services": {"front": service}, "volumes": {"files": None}, "x-formation": {"volume_size": size}}
+        (project / "compose.yaml").write_text(json.dumps(content))
+        command("up", "-f", str(project / "compose.yaml"), "--on-host", "--yes", "--timeout=15m")
+        front = lab.cloud.vms.get("native-front")
+        sizes.append(int(shell(front, "echo word >>/www/files/word; stat -fc %b /www/files")))
+    assert sizes[1] > 1.9 * sizes[0], f"the volume had {sizes} blocks"
+    assert fetch(front, "files/word").split() == ["word", "word"], "the port returned another page"
+    assert shell(front, f"cat {_HOST_BOOT_ID}") == _HOST_BOOT_ID.read_text().strip(), "the service runs in a VM"
+    limits = shell(front, "cd /sys/fs/cgroup; cat memory.max pids.max cpu.max").split()
+    assert limits == [str(64 * MIB), "50", "50000", "100000"], f"its limits are {limits}"
+    command("down", "-p", "native", "--volumes", "--yes")
 
 
 def move(lab: Lab) -> str:

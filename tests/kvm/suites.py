@@ -259,6 +259,7 @@ LIFE_CYCLE: Sequence[tuple[str, Step]] = (
     ("app: update", app.update),
     ("app: backup and restore", app.back_up_and_restore),
     ("app: early start", app.start_early),
+    ("app: on the host", app.run_on_host),
     ("start a second node", start_second_node),
     ("move", move),
     ("app: move", app.move),

@@ -34,6 +34,7 @@ DEEP_PARTS = (
     "reference",
     "lan",
     "modules",
+    "host",
 )
 
 

@@ -168,7 +168,8 @@ class _Planner:
         if not self._hosts:
             plan.warnings.append(f"{self._session.name} may lack the permission {permission}: {self._why_unknown}")
         elif not able:
-            message = f"{subject} on {self._hosts[0]['name']}: {self._hosts[0]['obstacles'][permission]}"
+            node = self._nearest_host()
+            message = f"{subject} on {node['name']}: {node['obstacles'][permission]}"
             if need.is_required:
                 plan.problems.append(Problem(message, "run it on another node, or change its file"))
             else:
@@ -192,9 +193,12 @@ class _Planner:
             if exposing := exposing_paths(granted, self._private_paths):
                 plan.questions += (f"through {exposing[0]}, it can reach the node's keys or socket, and so all of your apps",)
         if self._lacking:
-            node = self._here if self._here in self._hosts else self._hosts[0]
-            plan.warnings.append(f"{name} may not {_listed(self._lacking, 'or')}; {self._hint(node, self._lacking)}")
+            hint = self._hint(self._nearest_host(), self._lacking)
+            plan.warnings.append(f"{name} may not {_listed(self._lacking, 'or')}; {hint}")
         return plan
+
+    def _nearest_host(self) -> NodeAccess:
+        return self._here if self._here in self._hosts else self._hosts[0]
 
     def _has(self, permission: str, node: NodeAccess) -> bool:
         is_withdrawn = self._plan.is_reset and self._can_grant(permission, node)

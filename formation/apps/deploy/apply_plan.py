@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection
 
+from formation.apps.access.host_start import await_host_start
 from formation.apps.access.plan import apply_access
 from formation.apps.deploy.data.orphans import orphan_questions
 from formation.apps.deploy.data.request import wanted_by
@@ -36,6 +37,7 @@ from formation.client.vms.private import send_secrets
 from formation.core.app import Outcome
 from formation.core.errors import ConflictError, FormationError, UsageError
 from formation.core.event.apps import AppProjectKept
+from formation.core.model.workload.host.access import HOST_KERNEL
 from formation.core.model.workload.update_policy import UpdatePolicy
 
 
@@ -147,7 +149,10 @@ def _prepare(session: AppSession, shown: AppPlan, observed: Observed, report: Re
     if folders.offers or folders.backed_up or folders.kinds.kinds or folders.kinds.included:
         offer_folders(session, folders)
         observed = dataclasses.replace(observed, node_labels=session.observe().node_labels)
-    return observed, apply_access(session, files.access, report)
+    has_new_access = apply_access(session, files.access, report)
+    if any(need.permission == HOST_KERNEL for need in files.access.granted):
+        await_host_start(session, observed)
+    return observed, has_new_access
 
 
 def _warn_of_unreachable_services(shown: AppPlan, target: Target, report: Reporter) -> None:

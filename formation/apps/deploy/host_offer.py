@@ -27,7 +27,7 @@ def _find_reason(session: AppSession, app: AppDefinition) -> str:
     if shown is None or not shown.get("is_root") or HOST_KERNEL in connected_node(shown)["obstacles"]:
         return ""
     if app.vm_limitations:
-        return f"the host avoids a limitation of {app.vm_limitations[0].message}"
+        return f"a VM limits {app.vm_limitations[0].message}"
     node = next(each for each in session.nodes() if each["node_id"] == shown["node_id"])
     return (
         ""

@@ -153,7 +153,7 @@ def _offer_host(cli: Cli, plan: AppPlan) -> AppPlan:
     asked = other.access.questions if other.access else ()
     question = f"Note that {reason}.\nRun {plan.name} on the host instead? O{'; '.join(asked)[1:]}."
     if asked and typer.confirm(printable_lines(question), err=True):
-        return replace(other.without_questions(asked), command=f"{plan.command} --on-host")
+        return replace(other.without_questions(asked), command=plan.command)
     return plan
 
 

@@ -10,12 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from formation.apps.deploy.copied import prepare_copied
-from formation.cli.apps.options import accept_definition, read_definition
+from formation.cli.apps.options import accept_definition, read_definition, remap_definition
 from formation.cli.apps.suggestions import ProjectOptions
 from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Format
 from formation.client.images.names import docker_reference
-from formation.compose.app import load_app, mapped_for
 from formation.compose.definition import AccessRequest, AppDefinition, Finding, Location
 from formation.compose.load.discovery import default_env_files, read_variables
 from formation.compose.load.model import ComposeError, Report
@@ -98,16 +97,11 @@ def override(cli: Cli, options: ProjectOptions, services: Sequence[str], *, stri
 
 def _checked(options: ProjectOptions, services: Sequence[str], on_host: bool | None) -> _Checked:
     """Unless the user has chosen, check an app for the host if that cures an error or a limitation."""
-    try:
-        app = options.read(
-            load_app, profiles=options.profiles or (), services=services, may_use_host=on_host is None, is_on_host=bool(on_host)
-        )
-        host_reasons = (*app.vm_errors, *app.vm_limitations) if on_host is None else ()
-        if host_reasons:
-            app = mapped_for(app, is_on_host=True)
-    except ComposeError as exc:
-        return _Checked(None, exc.findings, exc.warnings)
-    return _Checked(app, _source_errors(app), app.warnings, host_reasons)
+    app, errors, warnings = read_definition(options, services, may_use_host=on_host is None, is_on_host=bool(on_host))
+    host_reasons = (*app.vm_errors, *app.vm_limitations) if app and on_host is None else ()
+    if app and host_reasons:
+        app, errors, warnings = remap_definition(app, is_on_host=True)
+    return _Checked(app, errors if app is None else _source_errors(app), warnings, host_reasons)
 
 
 def _surveyed_projects(cli: Cli, options: ProjectOptions, arguments: Sequence[str]) -> list[Path]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
 
     _Read = tuple[AppDefinition | None, Sequence[Finding], Sequence[Finding]]
 
+ON_HOST_VARIABLE = "FORMATION_ON_HOST"
+"""1 or 0 stands for --on-host or --in-vm, also in `formation compose`, whose flags are Docker's."""
 Files = Annotated[
     list[Path] | None,
     typer.Option("--file", "-f", metavar="FILE", help="Compose file; repeat it to merge several. Default: compose.yaml."),
@@ -63,19 +66,27 @@ def load_definition(
       on_host: the user's choice; None: where the app runs now.
       may_offer_host: if its files need the host, choose that. The plan then asks for the permission.
     """
-    app, errors, warnings = read_definition(options, services)
+    on_host = chosen_place(on_host)
+    app, errors, warnings = read_definition(options, services, may_use_host=on_host is None, is_on_host=bool(on_host))
     if app is None:
         return accept_definition(cli, app, errors, warnings, strict=strict)
     is_on_host = on_host if on_host is not None else _runs_on_host(cli, app.name)
     if app.vm_errors and on_host is None and may_offer_host and not is_on_host:
         for finding in app.vm_errors:
             cli.out.remark(_text(finding))
-        cli.out.remark(f"So {app.name} can run only on the host. Otherwise, leave that out: formation plan --write-override")
+        can_omit = all(each.omission for each in app.vm_errors)
+        otherwise = " Otherwise, leave that out: formation plan --write-override" if can_omit else ""
+        cli.out.remark(f"So {app.name} can run only on the host.{otherwise}")
         on_host = is_on_host = True
     mapped, errors, warnings = remap_definition(app, is_on_host=is_on_host)
     if errors and app.vm_errors:
         errors = [replace(errors[0], hint=f"run it on the host: formation up --on-host; or, {errors[0].hint}"), *errors[1:]]
     return replace(accept_definition(cli, mapped, errors, warnings, strict=strict), wants_host=on_host)
+
+
+def chosen_place(on_host: bool | None) -> bool | None:
+    """Return the value of --on-host and --in-vm, or else that of their variable."""
+    return on_host if on_host is not None else {"1": True, "0": False}.get(os.environ.get(ON_HOST_VARIABLE, ""))
 
 
 def _runs_on_host(cli: Cli, name: str) -> bool:
@@ -101,13 +112,17 @@ def remap_definition(app: AppDefinition, *, is_on_host: bool) -> _Read:
     return app, (), app.warnings
 
 
-def read_definition(options: ProjectOptions, services: Sequence[str] | None, *, may_use_host: bool = True) -> _Read:
+def read_definition(
+    options: ProjectOptions, services: Sequence[str] | None, *, may_use_host: bool = True, is_on_host: bool = False
+) -> _Read:
     """Return the app if there is one, the errors and the warnings."""
     from formation.compose.app import load_app
     from formation.compose.load.model import ComposeError
 
     try:
-        app = options.read(load_app, profiles=options.profiles or (), services=services or (), may_use_host=may_use_host)
+        app = options.read(
+            load_app, profiles=options.profiles or (), services=services or (), may_use_host=may_use_host, is_on_host=is_on_host
+        )
     except ComposeError as exc:
         return None, exc.findings, exc.warnings
     return app, (), app.warnings

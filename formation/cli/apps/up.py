@@ -27,6 +27,7 @@ from formation.cli.apps.options import (
     ProjectDirectory,
     ProjectName,
     Strict,
+    chosen_place,
     load_definition,
 )
 from formation.cli.apps.suggestions import ProjectOptions
@@ -106,7 +107,7 @@ def plan_app(
 
         if write_override:
             return override(cli, options, services or (), strict=strict)
-        return check(cli, options, services or (), strict=strict, on_host=on_host)
+        return check(cli, options, services or (), strict=strict, on_host=chosen_place(on_host))
     app = load_definition(cli, options, services, strict=strict, on_host=on_host, may_offer_host=cli.is_interactive())
     if not app.services:
         return _report_empty(cli, app)

@@ -27,7 +27,7 @@ NoPrefix = Annotated[bool, typer.Option("--no-log-prefix", help="Do not begin ea
 _UNIX_TIME = re.compile(r"[0-9]{1,11}(\.[0-9]*)?")
 # What a guest prints at each boot and shutdown. Its other messages explain a problem, and are shown.
 ROUTINE = re.compile(
-    rf"{SHELL_OFFER.pattern}|formation: (ready after .*|shutting down|the service ended with status [0-9]+)"
+    rf"{SHELL_OFFER.pattern}|formation: (ready( after .*)?|shutting down|the service ended with status [0-9]+)"
     r"|\[ *[0-9.]+\] reboot: Power down"
 )
 

@@ -53,7 +53,7 @@ from formation.vmm.devices.ceiling import ceiling_of
 from formation.vmm.disks.growth import grown_size
 from formation.vmm.eviction import is_idle, may_begin_elsewhere, outlives_holder, shall_run, stopped_move_hint
 from formation.vmm.hypervisor.hardware import Size
-from formation.vmm.hypervisor.interface import Hypervisor
+from formation.vmm.hypervisor.interface import HOST_DRIVER, Hypervisor
 from formation.vmm.machine.states import Asleep, Booting, Running
 from formation.vmm.migration.moves import Moves
 from formation.vmm.runtime_state import RuntimeState
@@ -254,6 +254,9 @@ class Placer:
         runtime = self.runtimes.get(record.vm_id)
         used = (self.hypervisor if runtime is None or runtime.vm is None else runtime.vm).capabilities.name
         is_stopped = restarts or is_idle(record)
+        if used == HOST_DRIVER and not is_stopped:
+            message = f"cannot migrate {own_name(name)} while it runs: it is on the host, and has no kernel of its own"
+            raise ConflictError(message, hint=stopped_move_hint(name, to=to and others[to].name))
         alike = [n for n in candidates if is_stopped or used in (n.hypervisor, n.labels.get(OTHER_HYPERVISOR_LABEL))]
         if not alike and not is_stopped:
             raise ConflictError(

@@ -11,6 +11,7 @@ import trio
 from formation.core.linux.architecture import NATIVE
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.host.access import HOST_KERNEL
+from formation.core.model.workload.reasons import IN_VM, NOT_ALLOWED_ON_HOST
 from formation.core.spec import VmRecord
 from formation.core.spec.architectures import running_architecture
 from formation.pack.guest import vm_config_cpio
@@ -20,6 +21,7 @@ from formation.vmm.hypervisor.interface import BootedVm, BootRequest, HostBoot, 
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.machine.restart import Cause
 from formation.vmm.machine.states import End
+from formation.vmm.machine.status import Notice
 from formation.vmm.machine.transition import Failed
 
 # A transfer to another account also ends the permission.
@@ -32,7 +34,7 @@ async def why_in_vm(context: LifecycleContext, record: VmRecord) -> str:
     if why := await context.hypervisor.why_not_on_host():
         return f"its node cannot run it on the host: {why}"
     if HOST_KERNEL not in access.on_host(record):
-        return f"its node has not allowed it on the host; run there: sudo {access.command(record, HOST_KERNEL)}"
+        return f"{NOT_ALLOWED_ON_HOST}; run there: sudo {access.command(record, HOST_KERNEL)}"
     if running_architecture(record.spec) != NATIVE.name:
         return f"its images are not for {NATIVE.name}"
     backups, own = context.state.view.backup_set(record.vm_id), {"", context.node_id, *access.owner_nodes(record.owner)}
@@ -75,7 +77,11 @@ async def follow_permission(context: LifecycleContext, vm: BootedVm, record: VmR
         is_allowed = HOST_KERNEL in access.on_host(current)
         if is_on_host(vm) and not is_allowed:
             context.post(vm, Failed(End(Cause.INTERRUPTED, "its node no longer allows it on the host")))
-        elif is_allowed and not was_allowed and current.spec.on_host and not await why_in_vm(context, current):
+        elif is_allowed and not was_allowed and current.spec.on_host:
+            if why := await why_in_vm(context, current):
+                context.observer.runtime(vm.vm_id).notices[Notice.HOST] = IN_VM + why
+                context.workers.schedule(vm.vm_id)
+                return
             context.post(vm, Failed(End(Cause.INTERRUPTED, "its node now allows it on the host")))
         with trio.move_on_after(POLL_S):
             await access.changed.wait()

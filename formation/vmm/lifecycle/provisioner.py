@@ -15,6 +15,7 @@ from formation.core.errors import ConflictError, FormationError, HostError, NotF
 from formation.core.event import ImageReady, NetLeased, VmBooted, VmCreated, VmFitted, VmScheduled
 from formation.core.ids import Digest, NodeId
 from formation.core.model.sharing import GROWTH_REJECTED, is_growth_rejected
+from formation.core.model.workload.reasons import IN_VM
 from formation.core.spec import Resources, Snapshot, VmRecord, VmSpec
 from formation.core.spec.architectures import running_architecture, running_image
 from formation.core.spec.sealing import is_offline
@@ -263,7 +264,7 @@ class Provisioner:
         vm = await self._start(request, restore=spec.restore)
         runtime.post(Started(vm, new_service(spec)))
         if why_not:
-            runtime.notices[Notice.HOST] = f"it runs in a VM, because {why_not}"
+            runtime.notices[Notice.HOST] = IN_VM + why_not
         self._supervisor.watch_soon(vm)
         if is_restored:
             # Later boots keep the current disks. A crash before this line restores the snapshot again.

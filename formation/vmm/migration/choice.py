@@ -21,7 +21,7 @@ from formation.vmm.dependencies import Streams
 from formation.vmm.eviction import migration_blocker, stopped_move_hint
 from formation.vmm.guest.exit_reason import printable
 from formation.vmm.hypervisor.hardware import Feature
-from formation.vmm.hypervisor.interface import BootedVm
+from formation.vmm.hypervisor.interface import BootedVm, is_on_host
 from formation.vmm.migration.wire import CHECK_PROTOCOL, GuestCheck, PlacementRef
 
 # The target may wait for its state to catch up, and may start QEMU to list its machine types.
@@ -74,6 +74,8 @@ async def choose_live_target(
 
 def live_blocker(record: VmRecord, vm: BootedVm) -> str:
     """Return why a guest cannot migrate to any node; empty if that depends on the node."""
+    if is_on_host(vm):
+        return "it is on the host, and has no kernel of its own"
     if Feature.MIGRATE not in vm.capabilities.features:
         return f"{vm.capabilities.name} does not support live migration"
     return migration_blocker(record.spec)[0]

@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -19,6 +19,8 @@ import pytest
 from formation.cli.demo.local_network import local_network
 from formation.core.errors import NotFoundError
 from formation.core.manifest import Draft
+from formation.core.model.workload.host.on_host import OnHost
+from formation.vmm.containers.attached.host_view import find_view
 from tests.e2e.docker.engine import REGISTRY, Engine, debian_docker, running_engine
 from tests.e2e.docker.images import PROGRAMS, push_images
 from tests.e2e.docker.transcript import Result, Scenario, mismatches, read_scenarios, rewrite
@@ -34,6 +36,11 @@ pytestmark = [
 ]
 
 STEP_TIMEOUT_S = 300
+# `down --volumes` withdraws the permission.
+_ON_HOST = """#!/bin/sh
+case " $* " in *" up "* | *" run "* | *" create "*) {product} app allow {app} host-kernel >/dev/null 2>&1 </dev/null; esac
+FORMATION_ON_HOST=1 exec {product} "$@"
+"""
 SCENARIOS = pytest.mark.parametrize("scenario", read_scenarios(), ids=lambda each: f"{each.path.stem}-{each.name}")
 
 
@@ -43,6 +50,8 @@ class Product:
     env: dict[str, str]
     removal: str
     """The command that removes the project $NAME."""
+    preparation: str = ":"
+    """The command before the first step of the project $NAME."""
     enter: tuple[str, ...] = ()
 
     def play(self, scenario: Scenario) -> list[Result]:
@@ -52,6 +61,7 @@ class Product:
         for name, text in scenario.files.items():
             (project / name).parent.mkdir(parents=True, exist_ok=True)
             (project / name).write_text(text)
+        assert not (prepared := self._run(f"NAME={scenario.name}; {self.preparation}", project)).status, prepared.errors
         try:
             results = [self._run(step.command, project) for step in scenario.steps]
         finally:
@@ -138,3 +148,19 @@ def test_on_docker(scenario: Scenario, docker: Product) -> None:
 @SCENARIOS
 def test_on_formation(scenario: Scenario, formation: Product) -> None:
     check(scenario, formation, is_docker=False)
+
+
+@SCENARIOS
+def test_on_the_host(scenario: Scenario, formation: Product) -> None:
+    if (
+        any("memory.max" in step.command for step in scenario.steps)
+        and "memory" not in find_view(OnHost(), is_privileged=False).controllers
+    ):
+        pytest.xfail("this machine's cgroup v2 has no memory controller")
+    (wrapper := formation.directory / "on-host").write_text(
+        _ON_HOST.format(product=formation.env["PRODUCT"], app=scenario.name)
+    )
+    wrapper.chmod(0o755)
+    # `notify` claims the node.
+    on_host = replace(formation, env=formation.env | {"PRODUCT": str(wrapper)}, preparation='"$PRODUCT" notify list')
+    check(scenario, on_host, is_docker=False)

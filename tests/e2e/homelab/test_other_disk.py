@@ -29,7 +29,7 @@ def test_data_stays_in_place_if_the_user_says_so() -> None:
         with open(terminal, "wb", buffering=0) as keys, open(command_side, "rb") as side:
             keys.write(b"y\ny\n")
             options = {"cwd": project, "env": node.env | {"CI": ""}, "timeout": TIMEOUT_S, "check": True}
-            reader = threading.Thread(target=_drain, args=(terminal,), daemon=True)
+            reader = threading.Thread(target=drain, args=(terminal,), daemon=True)
             reader.start()
             subprocess.run((*node.enter, *PROGRAM, "up"), stdin=side, stderr=side, **options)
 
@@ -38,7 +38,7 @@ def test_data_stays_in_place_if_the_user_says_so() -> None:
         assert "nothing has changed" in node.formation("up", cwd=project).stdout
 
 
-def _drain(terminal: int) -> None:
+def drain(terminal: int) -> None:
     with suppress(OSError):
         while data := os.read(terminal, 4096):
             print(data.decode(errors="replace"), end="")

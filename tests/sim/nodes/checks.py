@@ -14,6 +14,7 @@ from formation.backup.writer import PointWriter
 from formation.core.event.pins import Pin
 from formation.core.failover import policy_of
 from formation.core.model.copies import is_automatic
+from formation.core.model.workload.host.access import HOST_KERNEL
 from formation.core.spec import Cordon, Desired, WhenCutOff
 from formation.core.spec.containers import containers_of, enclosing_vm_id
 from formation.testing.hypervisor import REPAIRABLE, UNREPAIRABLE
@@ -156,9 +157,10 @@ class Checks:
             return
         if process.vm_id in self._world.hypervisors[process.index].node.vmm.sharing.current.policy.evicted:
             return
-        cordon = self._world.hypervisors[process.index].node.vmm.context.observer.placer.cordon
-        if is_on_host(process) and cordon is Cordon.DRAINING:
-            # A drain can move it only with a restart.
+        context = self._world.hypervisors[process.index].node.vmm.context
+        is_allowed = bool(record.spec.on_host) and HOST_KERNEL in context.net.access.on_host(record)
+        if is_on_host(process) != is_allowed or (is_allowed and context.observer.placer.cordon is Cordon.DRAINING):
+            # It follows a permission, or a drain, only with a restart.
             return
         spec = record.spec
         is_unchanged = process.recipe == boot_digest(spec) and process.generation == spec.generation and spec.trial is None

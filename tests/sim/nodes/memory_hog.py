@@ -59,6 +59,8 @@ async def maybe_hog_memory(world):
     checks.fault_count -= 1
     if world.inbox.has_lost_machine:
         # What ran there stays down, and no job runs without a quorum.
-        await eventually(lambda: any(vm.vm_id == hog.vm_id and vm.model.is_healthy for vm in world.processes("web")), RETURN_S)
+        await eventually(
+            lambda: any(web.vm.vm_id == hog.vm_id and web.model.is_healthy for web in world.processes("web")), RETURN_S
+        )
     else:
         await checks.check_return()

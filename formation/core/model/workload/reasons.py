@@ -34,6 +34,8 @@ NO_TARGET_YET = "it leaves as soon as another node can take it: "
 WITH_RESTART = " with a restart: "
 FOLDER_FAILED = "cannot use the host folder at "
 FOLDERS_DIVIDED = "two of its host folders overlap without sharing locks, because different users have offered them"
+IN_VM = "it runs in a VM, because "
+NOT_ALLOWED_ON_HOST = "its node has not allowed it on the host"
 IN_MAINTENANCE = "in maintenance: the service is not running"
 
 

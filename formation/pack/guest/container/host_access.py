@@ -46,6 +46,8 @@ class HostView:
     """For the devices that it reaches through a mount, or creates itself."""
     mounts: dict[str, Path | None] = field(default_factory=dict)
     """None: the host lacks the path, so it is an empty directory."""
+    silent_ports: tuple[str, ...] = ()
+    """Where a clone has a pseudo-terminal of its own in place of a serial device."""
     env: dict[str, str] = field(default_factory=dict)
     library_directories: list[str] = field(default_factory=list)
     groups: list[str] = field(default_factory=list)

@@ -154,7 +154,8 @@ def _device(file: DeviceFile) -> dict[str, object]:
 
 
 def _host_mounts(host: HostView, service: str) -> list[dict[str, object]]:
-    return [
+    silent = [_mount(path, "bind", f"{_OWN_DEV}/pts/ptmx", "bind") for path in host.silent_ports]
+    return silent + [
         _mount(path, "tmpfs", "tmpfs", "ro", "mode=755")
         if source is None
         else _mount(path, "bind", f"{HOST_MOUNTS}/{mount_name(service, path)}", "rbind", "ro", "nosuid", "rslave")

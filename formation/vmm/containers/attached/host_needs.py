@@ -48,7 +48,9 @@ class HostNeeds:
         """Return a container's options, and what the host has for them now. Raises as `options` does."""
         guest = self.options(record)
         is_privileged = bool(guest.container and guest.container.is_privileged)
-        return guest, await trio.to_thread.run_sync(partial(find_view, guest.on_host or OnHost(), is_privileged=is_privileged))
+        view = await trio.to_thread.run_sync(partial(find_view, guest.on_host or OnHost(), is_privileged=is_privileged))
+        view.silent_ports = tuple(each.path for each in record.spec.serial_devices if _is_clone(record))
+        return guest, view
 
     async def provide(self, record: VmRecord, process: BootedVm) -> tuple[GuestOptions, HostView]:
         """Like `find`, and show the runtime the paths. Raises `FormationError`."""

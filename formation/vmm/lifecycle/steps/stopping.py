@@ -12,7 +12,8 @@ from formation.core.event import VmParked, VmStopping
 from formation.core.model.workload.reasons import SPARE_REASON
 from formation.core.spec import VmRecord
 from formation.state.change_feed import Level
-from formation.vmm.hypervisor.interface import BootedVm
+from formation.vmm.containers.handle import Container
+from formation.vmm.hypervisor.interface import BootedVm, is_on_host
 from formation.vmm.lifecycle.app_vm import stop_containers
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.jobs import JobRunner
@@ -97,6 +98,8 @@ class Stopper:
         if self._observer.goal(vm_id) not in (Goal.ELSEWHERE, Goal.UNPLACED, Goal.LAPSED):
             await self._jobs.report_exit(guest.vm, guest.end)
         is_responding = guest.end.cause in (Cause.UNHEALTHY, Cause.UNUSED) or guest.vm.agent.service_exit is not None
+        # A changed permission or device restarts an app on the host, or one that goes there, although it works.
+        is_responding |= guest.end.cause is Cause.INTERRUPTED and (is_on_host(guest.vm) or not isinstance(guest.vm, Container))
         if is_responding and not guest.vm.is_paused:
             await self.shut_down(vm_id)
         else:

@@ -38,6 +38,8 @@ from tests.e2e.homelab.reference.images import fossil, images, postgres
 from tests.e2e.homelab.reference.visitor import DOMAIN, FEEDS_TOKEN, LOGIN, Visitor, Writer
 
 PROJECTS = ("database", "proxy", "feeds", "wiki", "downloads", "media")
+ON_HOST = ("proxy", "wiki", "media") if os.environ.get("FORMATION_TEST_MIXED_HOME") else ()
+"""The projects that run on the host's kernel. Each exchanges requests or files with one in a VM."""
 PATIENCE_S = 240
 USER_ID = 1000
 # With this, reading the wiki's database takes long enough for several commits to happen meanwhile.
@@ -93,7 +95,7 @@ class Home:
 
     def deploy(self) -> None:
         for name in PROJECTS:
-            self.server.formation("up", "--yes", cwd=self.projects / name)
+            self.server.formation("up", "--yes", *(["--on-host"] if name in ON_HOST else []), cwd=self.projects / name)
         self.server.formation("vm", "exec", "database-postgres", "--", *_ADD_TOKEN)
         self.server.formation("backup", "target", "add", "usb", self.usb)
 

@@ -33,9 +33,13 @@ def fossil(migration: str = "") -> Image:
     )
 
 
+def stand_in(name: str) -> Image:
+    root, _, config = STAND_INS[name]
+    return StandIn(name=name, config={"Env": list(root.env), **config})
+
+
 def postgres() -> Image:
-    root, _, config = STAND_INS["postgres:15"]
-    return StandIn(name="postgres:15", config={"Env": list(root.env), **config})
+    return stand_in("postgres:15")
 
 
 def images() -> dict[str, Image]:
