@@ -20,7 +20,7 @@ from formation.core.errors import DeniedError
 from formation.core.model.guest_exec import Program
 from formation.core.model.workload.listeners import ALL_LISTENERS_PROGRAM, parse_open_ports
 from formation.core.spec import Desired, VmPhase
-from formation.core.spec.lan import is_on_host_network
+from formation.core.spec.lan import is_on_host_network, shares_host_network
 
 NOT_HTTP = 0
 """The status of a port that is open, but speaks another protocol."""
@@ -96,6 +96,9 @@ def _service_statuses(
     prefix = f"{service.name}:"
     earlier = {port.removeprefix(prefix): status for port, status in (like or {}).items() if port.startswith(prefix)}
     if like is not None and not earlier:
+        return {}
+    if like is None and shares_host_network(vm.spec):
+        # Its ports cannot be told from those of the host's other programs.
         return {}
     named = _named_ports(service)
     found = _open_ports(session, vm) if vm.phase is VmPhase.RUNNING else []

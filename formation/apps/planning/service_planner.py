@@ -515,6 +515,8 @@ class ServicePlanner:
             return "two versions cannot have the same address and ports"
         if spec.serial_devices:
             return "it has a serial device"
+        if spec.on_host:
+            return "two versions cannot use the host's devices or namespaces at once"
         outer = self._observed.vms.get(spec.runs_in or "")
         if outer is not None and 2 * spec.memory_mib > max(outer.spec.memory_mib, _USUAL_CEILING_MIB):
             return "its app VM may lack the memory for two versions"

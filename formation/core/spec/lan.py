@@ -18,6 +18,11 @@ def is_on_host_network(spec: VmSpec) -> bool:
     return lan_options(spec).is_host_network
 
 
+def shares_host_network(spec: VmSpec) -> bool:
+    """Whether a container is in its host's own network namespace, which `is_on_host_network` only imitates."""
+    return bool(spec.on_host and spec.on_host.shares_network and not spec.clone_of)
+
+
 def detected_ports(record: VmRecord) -> tuple[PortMap, ...]:
     """Return the ports that a container would have opened on Docker's host, whether or not it publishes them."""
     options, status = lan_options(record.spec), record.status.lan

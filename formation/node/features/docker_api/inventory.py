@@ -15,7 +15,7 @@ from formation.core.linux.architecture import NATIVE
 from formation.core.model.workload.container import docker_id
 from formation.core.model.workload.gate import gates_of
 from formation.core.spec import VmPhase, VmRecord
-from formation.core.spec.lan import is_on_host_network
+from formation.core.spec.lan import is_on_host_network, shares_host_network
 from formation.core.units import MIB
 from formation.net.containers.namespaces import PRIVATE_RANGE, network_of
 from formation.net.dns.docker_names import DockerNames, project_app
@@ -142,6 +142,7 @@ class Inventory:
         networks = tuple(names.network(each, namespace.spec) for each in namespace.spec.networks)
         # A proxy then connects to its host, as in Docker.
         is_at_host = is_on_host_network(namespace.spec) and not self._shares_network(namespace)
+        is_at_host |= shares_host_network(namespace.spec)
         return Service(
             record=record,
             labels=self._known_labels(record),
