@@ -122,7 +122,7 @@ class FakeVm:
         stored = world.container_files.setdefault(self.vm_id, set()) if request.is_app_vm else set()
         self.containers = FakeContainers(self, stored)
         self.forwards: set[Forward] = set()
-        self.host_paths: dict[str, Path] = {}
+        self.host_paths: dict[str, Path | None] = {}
         self.stop_timeout_s = request.stop_timeout_s
         self._world = world
         self._clock = clock
@@ -250,7 +250,7 @@ class FakeVm:
         await self._check()
         self.forwards.discard(forward)
 
-    async def show_host_path(self, name: str, path: Path) -> None:
+    async def show_host_path(self, name: str, path: Path | None) -> None:
         """See `BootedVm`."""
         await self._check()
         assert self.request.on_host is not None

@@ -34,6 +34,8 @@ _NOT_TYPED = {
     "docs/internals/chaos.md: ./bootstrap chaos": "hours; e2e/test_chaos.py is a short run",
     "bench/README.md: ./bootstrap bench": "an hour, and it rewrites the figures; tests/bench runs tiny sizes",
     "docs/reference/install.md: formation context": "it needs a second machine; e2e/test_laptop.py runs them through an sshd",
+    "docs/reference/on-host.md: formation up": "it needs root; e2e/homelab/on_host/test_choice.py runs both",
+    "docs/reference/on-host.md: sudo formation": "it needs a GPU; e2e/homelab/on_host/test_host_faults.py allows the kernel",
     "docs/reference/devices.md: formation vm": "it needs two GPUs",
     "examples/guestbook/README.md: formation image": "minutes, for two Debian images",
 }

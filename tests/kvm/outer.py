@@ -41,7 +41,7 @@ _MODULES = (
     *("arch/*", "crypto/*", "lib/*", "net/*", "virt/*", "fs/9p/*", "fs/ext4/*", "fs/jbd2/*", "fs/mbcache*", "fs/netfs/*"),
     *("drivers/block/virtio_blk*", "drivers/crypto/ccp/*", "drivers/net/tun*", "drivers/net/veth*", "drivers/net/wireguard/*"),
     *("drivers/char/hw_random/*", "drivers/net/net_failover*", "drivers/net/virtio_net*", "drivers/virtio/*", "fs/erofs/*"),
-    *("fs/overlayfs/*", "fs/fuse/*", "drivers/block/loop*"),
+    *("fs/overlayfs/*", "drivers/block/loop*"),
 )
 _MODPROBE = '#!/outer/busybox sh\nexec /outer/busybox chroot /outer /busybox modprobe "$@"\n'
 # The root is a disk, because the sandbox of a VM cannot pivot away from an initramfs.
@@ -53,7 +53,7 @@ set -e
 mount -t proc proc /proc
 mount -t devtmpfs dev /dev
 echo /outer/modprobe >/proc/sys/kernel/modprobe
-/outer/modprobe -a kvm_amd virtio_blk crc32c_generic ext4 9pnet_virtio 9p tun bridge loop fuse
+/outer/modprobe -a kvm_amd virtio_blk crc32c_generic ext4 9pnet_virtio 9p tun bridge loop
 mount -t ext4 /dev/vda /new
 cd /new
 mkdir -p dev proc sys run tmp root var/tmp outer

@@ -229,7 +229,7 @@ def exposing_paths(permissions: Iterable[str], private_paths: Iterable[str]) -> 
         is_overlapping = path.startswith("/") and any(
             each.is_relative_to(real) or real.is_relative_to(each) for each in private
         )
-        if is_overlapping or path == "/dev" or (is_device(path) and real.is_block_device()):
+        if is_overlapping or path == "/dev" or (is_device(path) and any(map(Path.is_block_device, (real, *real.rglob("*"))))):
             exposing.append(path)
     return exposing
 

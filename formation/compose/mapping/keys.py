@@ -197,7 +197,11 @@ ROWS = (
     *_rows(
         f"{SERVICE}.volumes.bind",
         ("create_host_path", FULL, ""),
-        ("propagation recursive selinux", HARMLESS, "a [system path](bind-mounts.md#system-paths) is always `rslave`"),
+        (
+            "propagation recursive selinux",
+            HARMLESS,
+            "a [system path](bind-mounts.md#system-paths) follows the host's disks with a restart",
+        ),
     ),
     *_rows(
         f"{SERVICE}.volumes.volume",

@@ -24,16 +24,18 @@ class Mount:
     root: Path
     """The directory of the file system that appears at `point`."""
     is_read_only: bool = False
+    kind: str = ""
+    """The type of the file system."""
 
 
 def read_mounts() -> tuple[Mount, ...]:
     """Return the visible mounts, without the triggers of automounts."""
     by_point = {}
     for fields in map(bytes.split, Path("/proc/self/mountinfo").read_bytes().splitlines()):
-        if fields[fields.index(b"-") + 1] != b"autofs":
+        if (kind := fields[fields.index(b"-") + 1].decode(errors="replace")) != "autofs":
             point, root = unescaped_path(fields[4]), unescaped_path(fields[3])
             is_read_only = b"ro" in fields[5].split(b",")
-            by_point[point] = Mount(point=point, device=fields[2].decode(), root=root, is_read_only=is_read_only)
+            by_point[point] = Mount(point=point, device=fields[2].decode(), root=root, is_read_only=is_read_only, kind=kind)
     return tuple(by_point.values())
 
 

@@ -355,7 +355,7 @@ int supervise(void) {
     setrlimit(RLIMIT_NOFILE, &(struct rlimit){OPEN_FILE_COUNT_MAX, OPEN_FILE_COUNT_MAX});
     gethostname(hostname, sizeof hostname - 1);
     read_restart_policy();
-    if (!is_job) dprintf(output, "formation: %s: press Enter for a shell\n", hostname);
+    if (!is_job && (is_container || !is_on_host())) dprintf(output, "formation: %s: press Enter for a shell\n", hostname);
     const char *notes = read_file(home, "/notes", &(size_t){0});
     if (notes) dprintf(output, "%s", notes);
     if (!stat(in_home("image/entrypoint"), &command) && command.st_size) {

@@ -34,9 +34,11 @@ class Note(msgspec.Struct, frozen=True, kw_only=True):
     started_ms: _Number = 0
     stop_timeout_s: Annotated[int, msgspec.Meta(ge=0, le=STOP_TIMEOUT_S_MAX)] = 0
     volumes: tuple[str, ...] = ()
+    host_identity: str = ""
+    """On the host: `HostView.identity`."""
 
 
-def note_of(record: VmRecord, *, started_ms: int) -> Note:
+def note_of(record: VmRecord, *, started_ms: int, host_identity: str = "") -> Note:
     """Return the note of a container that starts with its current spec."""
     spec, run = record.spec, record.status.job.open_run
     return Note(
@@ -46,6 +48,7 @@ def note_of(record: VmRecord, *, started_ms: int) -> Note:
         started_ms=started_ms,
         stop_timeout_s=min(stop_timeout_s(spec.process), STOP_TIMEOUT_S_MAX),
         volumes=tuple(sorted(mounted_volumes(spec))),
+        host_identity=host_identity,
     )
 
 

@@ -259,6 +259,9 @@ class GuestAgent:
         """
         payload = start_payload(program)
         await self._wait_greeted()
+        if self._outbox is None:
+            # Nothing would ever end the program.
+            raise UnavailableError("the VM stopped or its agent disconnected", hint="check its state with: formation vm show")
         slots = CONTAINER_SLOTS if is_for_containers else range(PROGRAM_COUNT_MAX)
         place = next((n for n in slots if n not in self._programs and n not in self._abandoned), None)
         if place is None:

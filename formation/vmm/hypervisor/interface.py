@@ -320,8 +320,8 @@ class BootedVm(Protocol):
     async def remove_forward(self, forward: Forward) -> None:
         """Stop listening on a port. Open connections stay."""
 
-    async def show_host_path(self, name: str, path: Path) -> None:
-        """Let the containers of an app on the host mount a path of that host, read-only, by this name."""
+    async def show_host_path(self, name: str, path: Path | None) -> None:
+        """Let the containers of an app on the host mount a path of that host, read-only, by this name. None undoes that."""
 
     async def use(self) -> HostUsage:
         """Return the current resource usage."""

@@ -189,6 +189,8 @@ class ProcessSupervisor:
                 nursery.start_soon(follow_permission, self._context, vm, record)
             self._context.post(vm, Exited(await wait_end(vm)))
             nursery.cancel_scope.cancel()
+        if record and record.spec.on_host and is_on_host(vm) and (guest := self._context.apps.guest_of(record)):
+            await self._context.attachments().release(record, guest)
 
     async def _watch_folders(self, vm: BootedVm) -> None:
         """Forward the changes in a guest's host folders, report their faults, and end the guest once one is withdrawn."""

@@ -86,7 +86,7 @@ def container_cpio(
         *config_entries(config, image, layer_serials=layer_serials),
         regular_file("formation/vm/volumes", _volume_list(options, options.container), 0o600),
         *(regular_file(f"formation/container/{name}", data, 0o600) for name, data in values.items()),
-        *(_host_network_entries(host.resolver) if host and is_in_host_network else ()),
+        *(_host_network_entries(host, options) if host and is_in_host_network else ()),
         *_runtime_entries(options.container),
         *serial_entries(config.vm_id, options.container.serial_devices),
     ]
@@ -113,9 +113,10 @@ def _on_host(config: VmGuestConfig, image: ImageManifest, host: HostView) -> VmG
     return replace(config, is_on_host=True, options=options, env={**config.env, **env}, **hooks)  # type: ignore[arg-type]
 
 
-def _host_network_entries(resolver: bytes) -> Iterator[CpioEntry]:
-    """In a namespace of the app, the runtime writes these."""
-    for name, data in (("dns", resolver), ("hostname_address", b"127.0.0.1\n"), ("unpublished", b"")):
+def _host_network_entries(host: HostView, options: GuestOptions) -> Iterator[CpioEntry]:
+    """These replace the files of a container that is in a namespace of the app."""
+    hosts = encode_list([*(f"{address}\t{name}" for name, address in options.extra_hosts), *host.hosts])
+    for name, data in (("dns", host.resolver), ("hosts", hosts), ("hostname_address", b"127.0.0.1\n"), ("unpublished", b"")):
         yield regular_file(f"formation/vm/{name}", data, 0o644)
 
 

@@ -46,6 +46,8 @@ class HostView:
     """For the devices that it reaches through a mount, or creates itself."""
     mounts: dict[str, Path | None] = field(default_factory=dict)
     """None: the host lacks the path, so it is an empty directory."""
+    directories: frozenset[str] = frozenset()
+    """Those of `mounts` that are."""
     silent_ports: tuple[str, ...] = ()
     """Where a clone has a pseudo-terminal of its own in place of a serial device."""
     env: dict[str, str] = field(default_factory=dict)
@@ -53,6 +55,8 @@ class HostView:
     groups: list[str] = field(default_factory=list)
     resolver: bytes = b""
     """The host's /etc/resolv.conf, for a container in its network."""
+    hosts: tuple[str, ...] = ()
+    """For such a container, the lines of the host's /etc/hosts."""
     hostname: str = ""
     controllers: frozenset[str] = frozenset()
     """Those of cgroup v2 that the host has."""
@@ -60,8 +64,8 @@ class HostView:
     """Those that the node can pass on. One in a container lacks some."""
     hard_limits: dict[str, int] = field(default_factory=dict)
     """By the name of a resource, the node's own limit if it cannot raise that."""
-    identities: dict[str, object] = field(default_factory=dict)
-    """By the host's path, a value that changes when a device is plugged in again."""
+    identity: str = ""
+    """It changes when one of its devices is plugged in again, or a disk is mounted or unmounted in one of its paths."""
 
     def shown_paths(self, service: str) -> Mapping[str, Path]:
         """Return what the runtime must be shown before the container starts, by name."""

@@ -154,13 +154,14 @@ def _device(file: DeviceFile) -> dict[str, object]:
 
 
 def _host_mounts(host: HostView, service: str) -> list[dict[str, object]]:
-    silent = [_mount(path, "bind", f"{_OWN_DEV}/pts/ptmx", "bind") for path in host.silent_ports]
-    return silent + [
-        _mount(path, "tmpfs", "tmpfs", "ro", "mode=755")
-        if source is None
-        else _mount(path, "bind", f"{HOST_MOUNTS}/{mount_name(service, path)}", "rbind", "ro", "nosuid", "rslave")
-        for path, source in sorted(host.mounts.items())
-    ]
+    """A mount that followed the host's later ones would get those writable, so the node restarts the container for them."""
+    mounts = [_mount(path, "bind", f"{_OWN_DEV}/pts/ptmx", "bind") for path in host.silent_ports]
+    for path, source in sorted(host.mounts.items()):
+        # crun accepts the recursive options only for a directory.
+        options = ("rro", "rnosuid") if path in host.directories else ("ro", "nosuid")
+        bound = _mount(path, "bind", f"{HOST_MOUNTS}/{mount_name(service, path)}", "rbind", "rprivate", *options)
+        mounts.append(_mount(path, "tmpfs", "tmpfs", "ro", "mode=755") if source is None else bound)
+    return mounts
 
 
 def _mounts(

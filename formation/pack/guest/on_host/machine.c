@@ -4,7 +4,7 @@
  *
  *   disk SERIAL   keep this loop device open, and give it a device file
  *   drop SERIAL   undo that; it fails while the disk is mounted
- *   mount PATH    attach this detached mount, in place of what is at PATH
+ *   mount PATH    detach what is at PATH, and attach this detached mount if there is one
  *   run           start the runtime with the configuration in this archive
  *
  * Rules: (1) requests are idempotent; (2) a loop device detaches itself once it is closed and unmounted, so none outlives the
@@ -102,10 +102,11 @@ static bool drop_disk(const char *serial) {
 
 static bool add_mount(const char *path, int fd) {
     struct stat status;
-    if (fstat(fd, &status)) return false;
     umount2(path, MNT_DETACH);
-    /* A directory may have taken the place of a file, or the reverse. */
+    /* This also detaches the copies that other containers have. */
     remove(path);
+    if (fd < 0) return true;
+    if (fstat(fd, &status)) return false;
     make_mount_point(path, !S_ISDIR(status.st_mode));
     return !syscall(SYS_MOVE_MOUNT, fd, "", AT_FDCWD, path, FROM_DESCRIPTOR);
 }

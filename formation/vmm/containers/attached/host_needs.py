@@ -1,21 +1,24 @@
-"""Gives a container on the host what it is allowed of that host, and notices when a device is plugged in again."""
+"""Gives a container on the host what it is allowed of that host, and notices when its devices or disks change."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
 import trio
 
-from formation.core.errors import UnavailableError
+from formation.core.errors import FormationError, UnavailableError
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.host.on_host import OnHost
 from formation.core.model.workload.host.rights import as_clone, as_on_host, host_permissions
 from formation.core.spec import VmRecord
 from formation.net.access import AllowedAccess
-from formation.pack.guest.container.host_access import NETWORK_MOUNT, HostView
-from formation.vmm.containers.attached.host_view import find_identities, find_view
+from formation.pack.guest.container.host_access import NETWORK_MOUNT, HostView, mount_name
+from formation.vmm.containers.app_guest import AppGuest
+from formation.vmm.containers.attached.host_view import find_identity, find_view
+from formation.vmm.containers.handle import Container
 from formation.vmm.hypervisor.interface import BootedVm
 
 POLL_S = 1.0
@@ -28,6 +31,7 @@ class HostNeeds:
     """Serves all containers of one node."""
 
     access: AllowedAccess
+    _lock: trio.Lock = field(default_factory=trio.Lock)
 
     def missing(self, record: VmRecord) -> list[str]:
         """Return the permissions that a container lacks. A clone goes without those."""
@@ -55,25 +59,29 @@ class HostNeeds:
     async def provide(self, record: VmRecord, process: BootedVm) -> tuple[GuestOptions, HostView]:
         """Like `find`, and show the runtime the paths. Raises `FormationError`."""
         guest, view = await self.find(record)
-        for name, path in view.shown_paths(record.spec.name).items():
-            await process.show_host_path(name, path)
+        async with self._lock:
+            for name, path in view.shown_paths(record.spec.name).items():
+                await process.show_host_path(name, path)
         if guest.on_host and guest.on_host.shares_network:
             await process.show_host_path(NETWORK_MOUNT, Path("/proc/self/ns/net"))
         return guest, view
 
-    async def wait_replug(self, record: VmRecord, identities: dict[str, object] | None) -> str:
-        """Return the device that is no longer the one in `identities`; None: the present ones."""
+    async def wait_change(self, record: VmRecord, container: Container) -> None:
+        """Return once a container's devices or disks are no longer the host's."""
         assert record.spec.guest is not None
         needs = as_on_host(record.spec.guest).on_host or OnHost()
-        if not needs.devices or _is_clone(record):
+        if _is_clone(record) or not (needs.devices or needs.mounts):
             await trio.sleep_forever()
-        while True:
-            found = await trio.to_thread.run_sync(find_identities, needs)
-            identities = found if identities is None else identities
-            if changed := [source for source, identity in found.items() if identity != identities.get(source)]:
-                await trio.sleep(SETTLE_S)
-                return changed[0]
+        while await trio.to_thread.run_sync(find_identity, needs) == container.note.host_identity:  # noqa: ASYNC110
             await trio.sleep(POLL_S)
+        await trio.sleep(SETTLE_S)
+
+    async def release(self, record: VmRecord, guest: AppGuest) -> None:
+        """Unmount the system paths of a container that has ended, so that the host can let go of their disks."""
+        async with self._lock:
+            for mount in record.spec.on_host.mounts if record.spec.on_host and record.vm_id not in guest.starting else ():
+                with suppress(FormationError):
+                    await guest.process.show_host_path(mount_name(record.spec.name, mount.path), None)
 
 
 def _is_clone(record: VmRecord) -> bool:

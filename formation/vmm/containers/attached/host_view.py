@@ -11,7 +11,9 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
+from formation.core.codec import sha256
 from formation.core.errors import UnavailableError
+from formation.core.files.mounts import read_mounts
 from formation.core.model.workload.guest import ULIMIT_NAMES
 from formation.core.model.workload.host.on_host import HostDevice, OnHost
 from formation.pack.guest.container.host_access import DeviceFile, DeviceRule, HostView
@@ -19,19 +21,27 @@ from formation.vmm.containers.attached.cdi import find_edits
 
 # A desktop has about 250 device files.
 DEVICE_FILE_COUNT_MAX = 2048
+# A file that blocks advertisements has far more.
+HOST_LINE_COUNT_MAX = 1000
 _PSEUDO_TERMINAL_MAJOR, _USB_MAJOR = 136, 189
 _CAP_SYS_RESOURCE = 1 << 24
 _USB_DIRECTORY = "/dev/bus/usb"
 # Every container has its own.
-_OWN_DEVICES = ("pts", "shm", "mqueue", "ptmx", "console")
+_OWN_DEVICES = ("pts", "shm", "mqueue", "ptmx", "console", "stdin", "stdout", "stderr")
+_DISKS_WITHOUT_DEVICE = ("btrfs", "zfs", "bcachefs", "nfs", "nfs4", "cifs", "smb3", "fuse")
+# Their mounts come and go with containers and logins.
+_BUSY_PATHS = ("/var/lib/docker", "/var/lib/containers", "/var/lib/kubelet", "/run/user")
 _CONTROLLER_FILES = ("/sys/fs/cgroup/cgroup.controllers", "/sys/fs/cgroup/unified/cgroup.controllers")
 
 
 def find_view(needs: OnHost, *, is_privileged: bool) -> HostView:
     """Return what a container gets now. Raises `UnavailableError`, whose message continues `waiting for`."""
     view = HostView(controllers=frozenset(b"".join(map(_read, _CONTROLLER_FILES)).decode().split()))
+    # A change during this call must count as one after it.
+    view.identity = find_identity(needs)
     if is_privileged:
-        view.devices += (_device_file(str(path), status, "rwm") for path, status in _devices_below(Path("/dev")))
+        files = (each for each in _devices_below(Path("/dev")) if not each[0].is_symlink())
+        view.devices += (_device_file(str(path), status, "rwm") for path, status in files)
     for device in needs.devices:
         _add_device(view, device)
     for name in needs.cdi_devices:
@@ -43,8 +53,14 @@ def find_view(needs: OnHost, *, is_privileged: bool) -> HostView:
         view.groups += edits.groups
         view.library_directories += edits.library_directories
     view.mounts |= {each.path: Path(each.source) if os.path.exists(each.source) else None for each in needs.mounts}
+    view.directories = frozenset(path for path, source in view.mounts.items() if source and os.path.isdir(source))
     view.rules += map(_parse_rule, needs.device_rules)
-    view.resolver = _read("/etc/resolv.conf") if needs.shares_network else b""
+    if needs.shares_network:
+        view.resolver = _read("/etc/resolv.conf")
+        lines = (each.partition("#")[0].split() for each in _read("/etc/hosts").decode(errors="replace").splitlines())
+        view.hosts = tuple(
+            islice((" ".join(words) for words in lines if words and "".join(words).isprintable()), HOST_LINE_COUNT_MAX)
+        )
     view.capability_mask = int(_read("/proc/self/status").partition(b"CapBnd:")[2].split()[0], 16)
     if not view.capability_mask & _CAP_SYS_RESOURCE:
         limits = {name: resource.getrlimit(number)[1] for number, name in enumerate(ULIMIT_NAMES)}
@@ -53,53 +69,63 @@ def find_view(needs: OnHost, *, is_privileged: bool) -> HostView:
     return view
 
 
-def find_identities(needs: OnHost) -> dict[str, object]:
-    """Return the `identities` that `find_view` would for the devices that a container names itself."""
-    view = HostView()
+def find_identity(needs: OnHost) -> str:
+    """Return `HostView.identity`."""
+    parts: list[object] = []
     for device in needs.devices:
         with suppress(UnavailableError):
-            _add_device(view, device)
-    return {device.source: view.identities.get(device.source) for device in needs.devices}
+            parts.append(_add_device(HostView(), device))
+    sources = [os.path.realpath(each.source) for each in needs.mounts]
+    for mount in read_mounts() if sources else ():
+        is_disk = not mount.device.startswith("0:") or mount.kind.partition(".")[0] in _DISKS_WITHOUT_DEVICE
+        if is_disk and any(map(mount.point.is_relative_to, sources)) and not any(map(mount.point.is_relative_to, _BUSY_PATHS)):
+            parts.append((str(mount.point), mount.device))
+    return sha256(ascii(parts).encode()).hex()[:16]
 
 
-def _add_device(view: HostView, device: HostDevice) -> None:
+def _add_device(view: HostView, device: HostDevice) -> object:
+    """Return a value that changes when the device is plugged in again."""
     source = Path(os.path.realpath(device.source))
     try:
         status = source.stat()
     except OSError as exc:
         if device.is_optional:
-            return
+            return None
         raise UnavailableError(f"the device {device.source}, which is not plugged in") from exc
     if stat.S_ISDIR(status.st_mode) and source.is_relative_to(_USB_DIRECTORY):
         # Some devices, such as a Coral, come back with another number once a program has loaded their firmware.
         view.mounts[device.path] = source
         view.rules.append(DeviceRule(kind="c", major=_USB_MAJOR, minor=None, access=device.access))
-    elif stat.S_ISDIR(status.st_mode):
+        return None
+    if stat.S_ISDIR(status.st_mode):
         found = list(_devices_below(source))
+        if not (found or device.is_optional):
+            raise UnavailableError(f"a device in {device.source}, which has none")
         view.devices += (
             _device_file(posixpath.join(device.path, path.relative_to(source)), each, device.access) for path, each in found
         )
-        view.identities[device.source] = [(each.st_rdev, each.st_ino) for _, each in found]
-    elif not _is_device(status):
+        return [(each.st_rdev, each.st_ino) for _, each in found]
+    if not _is_device(status):
         raise UnavailableError(f"the device {device.source}, which is not a device file")
-    elif stat.S_ISCHR(status.st_mode) and os.major(status.st_rdev) == _PSEUDO_TERMINAL_MAJOR:
+    if _is_pseudo_terminal(status):
         # It works only on its own file system, which reuses inode numbers.
         view.mounts[device.path] = source
         view.rules.append(_device_file(device.path, status, device.access).rule)
-        view.identities[device.source] = status.st_rdev, status.st_ctime_ns
-    else:
-        view.devices.append(_device_file(device.path, status, device.access))
-        view.identities[device.source] = status.st_rdev, status.st_ino
+        return status.st_rdev, status.st_ctime_ns
+    view.devices.append(_device_file(device.path, status, device.access))
+    return status.st_rdev, status.st_ino
 
 
 def _devices_below(directory: Path) -> Iterator[tuple[Path, os.stat_result]]:
+    """A link, as in /dev/dri/by-path, counts as its device."""
+
     def walk() -> Iterator[tuple[Path, os.stat_result]]:
         for parent, directories, names in os.walk(directory):
             skipped = _OWN_DEVICES if parent == "/dev" else ()
             directories[:] = sorted(set(directories).difference(skipped))
             for path in (Path(parent, name) for name in sorted(names) if name not in skipped):
                 with suppress(OSError):
-                    if _is_device(status := path.lstat()):
+                    if _is_device(status := path.stat()) and not _is_pseudo_terminal(status):
                         yield path, status
 
     return islice(walk(), DEVICE_FILE_COUNT_MAX)
@@ -107,6 +133,10 @@ def _devices_below(directory: Path) -> Iterator[tuple[Path, os.stat_result]]:
 
 def _is_device(status: os.stat_result) -> bool:
     return stat.S_ISCHR(status.st_mode) or stat.S_ISBLK(status.st_mode)
+
+
+def _is_pseudo_terminal(status: os.stat_result) -> bool:
+    return stat.S_ISCHR(status.st_mode) and os.major(status.st_rdev) == _PSEUDO_TERMINAL_MAJOR
 
 
 def _device_file(path: str, status: os.stat_result, access: str) -> DeviceFile:

@@ -49,8 +49,6 @@ class Attachments:
     def __post_init__(self) -> None:
         self._clients: dict[str, NasClient] = {}
         self._host = HostNeeds(self.access)
-        self._identities: dict[str, dict[str, object]] = {}
-        """The devices with which each container was started, until it is served."""
         self._busy_ports: set[int] = set()
         self._waits: dict[tuple[str, int, int], tuple[str, float]] = {}
         """For each requested start, its obstacle and the time of the next attempt."""
@@ -92,10 +90,11 @@ class Attachments:
 
     async def provide(self, record: VmRecord, guest: AppGuest) -> tuple[GuestOptions, HostView]:
         """See `HostNeeds.provide`."""
-        options, view = await self._host.provide(record, guest.process)
-        self._identities = {vm_id: each for vm_id, each in self._identities.items() if self.state.view.vm(vm_id)}
-        self._identities[record.vm_id] = view.identities
-        return options, view
+        return await self._host.provide(record, guest.process)
+
+    async def release(self, record: VmRecord, guest: AppGuest) -> None:
+        """See `HostNeeds.release`."""
+        await self._host.release(record, guest)
 
     async def serve(self, record: VmRecord, guest: AppGuest, container: Container) -> str:
         """Serve a running container until cancelled, or return a status reason with what it has lost."""
@@ -106,8 +105,8 @@ class Attachments:
             nursery.cancel_scope.cancel()
 
         async def follow_devices() -> None:
-            path = await self._host.wait_replug(record, self._identities.pop(record.vm_id, None))
-            losses.append(f"the device {path}, which was unplugged or plugged in")
+            await self._host.wait_change(record, container)
+            losses.append("a device or a disk of its host, which was unplugged or plugged in")
             nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:

@@ -107,11 +107,11 @@ class HostVm(MutableVm):
                 raise HostError(f"{slirp.PROGRAM} has exited", hint="see the node's log")
             await holder.move_link(link.index, self._machine.network, name="eth0")
 
-    async def show_host_path(self, name: str, path: Path) -> None:
+    async def show_host_path(self, name: str, path: Path | None) -> None:
         """See `BootedVm`."""
         self.check()
         with host_errors(f"cannot mount {path}"):
-            fd = await trio.to_thread.run_sync(mounts.clone_system_path, path)
+            fd = -1 if path is None else await trio.to_thread.run_sync(mounts.clone_system_path, path)
         await self._machine.request(f"mount {HOST_MOUNTS}/{name}", fd)
 
     async def take_up(self) -> None:

@@ -160,7 +160,7 @@ class MutableVm(VmProcess, ABC):
         """See `BootedVm`."""
         raise ConflictError(f"{self.program_name} cannot move the ports of a running VM", hint="formation vm restart")
 
-    async def show_host_path(self, name: str, path: Path) -> None:
+    async def show_host_path(self, name: str, path: Path | None) -> None:
         """See `BootedVm`."""
         raise ConflictError(f"{self.vm_id} does not run on the host", hint="formation up --on-host")
 

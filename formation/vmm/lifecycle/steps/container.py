@@ -192,7 +192,8 @@ class ContainerSteps:
             log.info("vm.boots", vm_id=vm_id, fence=self._observer.fence(vm_id))
             # Even a start that fails may have let the job run.
             runtime.job.permitted_run = 0
-            container = await guest.start(vm_id, archive, note_of(record, started_ms=context.clock.now_ns() // NS_PER_MS))
+            note = note_of(record, started_ms=context.clock.now_ns() // NS_PER_MS, host_identity=host.identity if host else "")
+            container = await guest.start(vm_id, archive, note)
         except FormationError as exc:
             # The end of the app VM is no failure of this container.
             if guest.is_reachable:

@@ -4,11 +4,13 @@ import json
 import os
 import re
 import stat
+import subprocess
 import tempfile
 from pathlib import Path
 
 import pytest
 
+from tests.e2e.conftest import wait_for
 from tests.e2e.homelab.images import BUSYBOX, Image
 from tests.e2e.homelab.lan import MARKS, home_lan
 from tests.e2e.homelab.test_nas import await_status, sh
@@ -75,6 +77,8 @@ def test_a_monitor_reports_the_host(attic):
         sh(attic, "monitor-exporter", f"cat /proc/{attic.process.pid}/comm")
         == Path(f"/proc/{attic.process.pid}/comm").read_text()
     )
+    host_names = set(re.sub("#.*", "", Path("/etc/hosts").read_text()).split())
+    assert host_names <= set(sh(attic, "monitor-exporter", "cat /etc/hosts").split())
     assert "Read-only" in sh(attic, "monitor-exporter", "touch /host/srv/file", status=1)
     attic.formation("down", cwd=project)
 
@@ -127,6 +131,54 @@ def test_a_service_opens_only_its_own_devices(attic, devices):
     await_status(attic, "cards-member", "formation app allow cards")
     for name in ("cards", "trial"):
         attic.formation("down", "-p", name, "--volumes", "--yes")
+
+
+def test_a_service_follows_the_hosts_disks_and_lets_them_go(attic):
+    (disks := attic.lan.directory / "disks").mkdir()
+    image, place = attic.lan.directory / "disk.img", disks / "usb"
+    attic.run(f"mount -t tmpfs disks {disks}; mount --make-shared {disks}; mkdir {place}; mke2fs -q {image} 8M")
+    attic.lan.stack.callback(subprocess.run, ("umount", "--recursive", "--lazy", disks), check=True)
+    project = attic.lan.project("watch", f"services: {{all: {{image: box, volumes: ['{disks}:/dev/disks:ro']}}}}")
+    attic.formation("up", "--on-host", "--yes", cwd=project)
+    attic.run(f"mount -o loop {image} {place}")
+
+    def sees_disk():
+        return not attic.formation("vm", "exec", "watch-all", "--", "ls", "/dev/disks/usb/lost+found", status=None).returncode
+
+    wait_for(sees_disk, what="the service has the new disk")
+    assert "Read-only" in sh(attic, "watch-all", "touch /dev/disks/usb/file", status=1)
+    attic.run(f"umount {place}")
+    wait_for(lambda: not attic.run(f"losetup -j {image}"), what="the running service has let the disk go")
+
+    attic.run(f"mount -o loop {image} {place}")
+    attic.lan.project("watch", f"services: {{all: {{image: box, volumes: ['{place}:/dev/usb:ro']}}, other: {{image: box}}}}")
+    attic.formation("up", "--yes", cwd=project)
+    attic.formation("compose", "stop", "all", cwd=project)
+    attic.run(f"umount {place}")
+    wait_for(lambda: not attic.run(f"losetup -j {image}"), what="the stopped service has let the disk go")
+    attic.formation("down", cwd=project)
+
+
+def test_a_service_with_all_of_dev_has_a_terminal(attic):
+    project = attic.lan.project("whole", "services: {app: {image: box, privileged: true, tty: true, volumes: [/dev:/dev]}}")
+    attic.formation("up", "--on-host", "--yes", cwd=project)
+    sh(attic, "whole-app", "true <>/dev/fuse; true <>/dev/ptmx; touch /dev/shm/file; test -t 0 </proc/1/fd/0")
+    attic.formation("down", cwd=project)
+
+
+def test_a_directory_of_links_gives_their_devices_also_after_a_change_without_the_node(attic, devices):
+    (links := devices / "by-id").mkdir()
+    (links / "card").symlink_to(make_device(devices / "card"))
+    project = attic.lan.project("linked", f"services: {{app: {{image: box, devices: ['{links}:/dev/by-id']}}}}")
+    attic.formation("up", "--on-host", "--yes", cwd=project)
+    numbers = ("vm", "exec", "linked-app", "--", "stat", "-c", "%t:%T", "/dev/by-id/card")
+    assert attic.formation(*numbers).stdout == "a:e5\n"
+    attic.stop_node()
+    (devices / "card").unlink()
+    os.mknod(devices / "card", stat.S_IFCHR, os.makedev(1, 3))
+    attic.start_node()
+    wait_for(lambda: attic.formation(*numbers, status=None).stdout == "1:3\n", what="the service has the new device")
+    attic.formation("down", cwd=project)
 
 
 def test_a_service_gets_a_device_by_its_cdi_name(attic, devices):

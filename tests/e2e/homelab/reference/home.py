@@ -70,6 +70,10 @@ _CREATE_WIKI = f"""
 """
 
 
+def place_flags(project: str) -> list[str]:
+    return ["--on-host"] if project in ON_HOST else []
+
+
 class Home:
     """The server `attic` with the home's files, a backup disk, a site with downloads, and a visitor."""
 
@@ -95,7 +99,7 @@ class Home:
 
     def deploy(self) -> None:
         for name in PROJECTS:
-            self.server.formation("up", "--yes", *(["--on-host"] if name in ON_HOST else []), cwd=self.projects / name)
+            self.server.formation("up", "--yes", *place_flags(name), cwd=self.projects / name)
         self.server.formation("vm", "exec", "database-postgres", "--", *_ADD_TOKEN)
         self.server.formation("backup", "target", "add", "usb", self.usb)
 

@@ -9,7 +9,7 @@ import pytest
 from formation.cli.dashboard.pasted import version_of
 from tests.e2e.conftest import wait_for
 from tests.e2e.homelab.lan import MARKS
-from tests.e2e.homelab.reference.home import PATIENCE_S, PROJECTS, Home, running_home
+from tests.e2e.homelab.reference.home import PATIENCE_S, PROJECTS, Home, place_flags, running_home
 from tests.web.test_access import outcome_of, sign_in
 
 pytestmark = [pytest.mark.deep("reference"), *MARKS]
@@ -36,7 +36,7 @@ def test_the_home_comes_from_docker_takes_writes_and_an_edit_and_goes_back_with_
         server = home.server
         server.env["HOME"] = str(server.directory)
         for name in PROJECTS:
-            server.formation("up", "--from-docker", "--yes", cwd=home.projects / name)
+            server.formation("up", "--from-docker", "--yes", *place_flags(name), cwd=home.projects / name)
         assert not server.run("docker ps -q")
         home.drop_torrent()
         home.check()

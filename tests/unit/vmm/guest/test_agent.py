@@ -535,6 +535,13 @@ async def test_only_the_first_unsolicited_messages_are_read_without_a_pause(mock
         nursery.cancel_scope.cancel()
 
 
+async def test_a_program_fails_at_once_after_the_port_has_closed(autojump_clock: MockClock) -> None:
+    async with with_fake() as host:
+        await host.agent.wait_handshake()
+    with pytest.raises(UnavailableError, match="disconnected"):
+        await host.agent.run(["true"], timeout_s=1)
+
+
 async def test_silent_guest_times_out(autojump_clock: MockClock) -> None:
     host, (ours, _) = Host(), memory_stream_pair()
     async with trio.open_nursery() as nursery:
