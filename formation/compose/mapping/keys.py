@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
+HOOK_KEYS = ("post_start", "pre_stop")
+
 
 class Support(StrEnum):
     """What becomes of a key."""

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import Draft
-from formation.compose.mapping.grouping.layout import HOOK_KEYS
 from formation.compose.mapping.grouping.references import NAMESPACE_FIELDS
 from formation.compose.mapping.key_check import EXTENSION
+from formation.compose.mapping.keys import HOOK_KEYS
 from formation.compose.mapping.size import memory_limit_mib
 from formation.compose.mapping.storage.docker_api import map_docker_sockets
 from formation.core.model.workload.container import CAPABILITY_COUNT_MAX, MOUNT_COUNT_MAX, ContainerOptions, Hook

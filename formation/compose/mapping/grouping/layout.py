@@ -24,6 +24,7 @@ from formation.compose.history import History
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import Setting
 from formation.compose.mapping.key_check import EXTENSION
+from formation.compose.mapping.keys import HOOK_KEYS
 from formation.compose.mapping.lifecycle import has_replicas, replica_range
 from formation.compose.mapping.network.lan_options import requires_lan
 from formation.compose.mapping.storage.docker_api import needs_docker_api
@@ -35,7 +36,6 @@ from formation.releases import Capability
 
 DEFAULT_VM = "shared"
 """The top-level `x-formation.vm` of a new app whose files have none."""
-HOOK_KEYS = ("post_start", "pre_stop")
 _VM_KEYS = ("cpus", "memory", "disk", "apart", "spread", "sleep_after", *PLACEMENT_KEYS, *STRICTEST)
 
 

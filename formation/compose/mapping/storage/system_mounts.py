@@ -8,8 +8,8 @@ from formation.compose.definition import Omission
 from formation.compose.mapping.host_paths import ZONE_PATHS, HostPath, host_dependency, is_provided, is_video_accelerator
 from formation.compose.mapping.kernel import map_kernel_file
 from formation.compose.mapping.known_images import feature_of_socket
-from formation.compose.mapping.on_host import add_host_device, add_host_mount
 from formation.compose.mapping.storage.docker_api import is_docker_socket
+from formation.compose.mapping.storage.host_system import add_host_device, add_host_mount
 from formation.compose.mapping.storage.mount import Mount, map_tmpfs
 from formation.compose.mapping.storage.serial import add_serial_device, is_serial
 from formation.compose.mapping.storage.volume_uses import Use, Uses

@@ -12,7 +12,7 @@ import trio
 from formation.core.errors import FormationError, UnavailableError
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.host.on_host import OnHost
-from formation.core.model.workload.host.rights import as_clone, as_on_host, host_permissions
+from formation.core.model.workload.host_rights import as_clone, as_on_host, host_permissions
 from formation.core.spec import VmRecord
 from formation.net.access import AllowedAccess
 from formation.pack.guest.container.host_access import NETWORK_MOUNT, HostView, mount_name

@@ -1,7 +1,7 @@
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.host.on_host import HostDevice, HostMount, OnHost
-from formation.core.model.workload.host.rights import as_clone, as_on_host, host_permissions
+from formation.core.model.workload.host_rights import as_clone, as_on_host, host_permissions
 
 NEEDS = OnHost(
     devices=tuple(HostDevice(source=each, path=each) for each in ("/dev/dri", "/dev/sda")),
