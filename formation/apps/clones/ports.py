@@ -18,7 +18,7 @@ from formation.client.session import run_program
 from formation.core.app import ServiceRelease, is_auxiliary
 from formation.core.errors import DeniedError
 from formation.core.model.guest_exec import Program
-from formation.core.model.workload.listeners import ALL_LISTENERS_PROGRAM, parse_open_ports
+from formation.core.model.workload.listeners import ALL_LISTENERS_PROGRAM, OWN_LISTENERS_PROGRAM, parse_open_ports
 from formation.core.spec import Desired, VmPhase
 from formation.core.spec.lan import is_on_host_network, shares_host_network
 
@@ -97,9 +97,6 @@ def _service_statuses(
     earlier = {port.removeprefix(prefix): status for port, status in (like or {}).items() if port.startswith(prefix)}
     if like is not None and not earlier:
         return {}
-    if like is None and shares_host_network(vm.spec):
-        # Its ports cannot be told from those of the host's other programs.
-        return {}
     named = _named_ports(service)
     found = _open_ports(session, vm) if vm.phase is VmPhase.RUNNING else []
     statuses: dict[str, int | None] = {}
@@ -130,10 +127,9 @@ def _fixed(ports: list[str]) -> list[str]:
 def _open_ports(session: AppSession, vm: ObservedVm) -> list[str] | None:
     """Return None if the VM's node is too old to list them for this workflow."""
     vm_id = vm.record.vm_id
+    program = Program(arguments=OWN_LISTENERS_PROGRAM if shares_host_network(vm.spec) else ALL_LISTENERS_PROGRAM)
     try:
-        done = run_program(
-            session.api, vm_id, Program(arguments=ALL_LISTENERS_PROGRAM), permit=session.permit("vm.exec", vm_id)
-        )
+        done = run_program(session.api, vm_id, program, permit=session.permit("vm.exec", vm_id))
     except DeniedError:
         return None
     return [f"{port}{_UDP if transport == 'udp' else ''}" for transport, port in parse_open_ports(done.output)]

@@ -68,6 +68,8 @@ def describe(app: str, result: Result) -> Message:
     text += f": {result.cause}" if result.cause else ""
     text += f"; {result.checked}" if ending is Ending.UPDATED and result.checked else ""
     text += f"; it was not rehearsed: {result.why_unrehearsed}" if result.why_unrehearsed else ""
+    if result.removes_for_good and ending in (Ending.UNDONE, Ending.BROKEN):
+        text += "; a file that it has imported from there is only in the replaced data, which is kept (see formation disk list)"
     if result.has_state_folders and ending in (Ending.UNDONE, Ending.BROKEN):
         text += f"; files that were replaced in host folders are kept until you delete them (see formation app show {app})"
     return Message(outcome=ending.value, text=text, hint=_hint(app, result), at_ms=result.at_ms, is_failure=ending.is_failure)

@@ -21,6 +21,7 @@ from formation.client.backups.folders import state_folders
 from formation.client.intents import now_ms
 from formation.core.app import Outcome
 from formation.core.errors import UnavailableError
+from formation.core.spec.mirrors import removes_for_good
 from formation.core.workflows.update_history import Ending
 
 # The owner may want to see what a failed version has done to the data.
@@ -49,12 +50,15 @@ def back_up(context: UpdateContext) -> Finding:
     # A service that ends without the stopped ones starts again during the backup.
     watch_callers(context.session)
     homes, backup_ms = live.homes(), live.back_up(stopping)
-    states = state_folders(context.session.api, context.session.owner, [vm.spec for vm in observed.members()])
+    specs = [vm.spec for vm in observed.members()]
+    states = state_folders(context.session.api, context.session.owner, specs)
+    is_on_host = any(observed.enclosing(vm).spec.on_host for vm in observed.members())
     result = replace(
         context.attempt.result,
         backup_ms=backup_ms,
         has_state_folders=bool(states),
         has_other_data=has_other_data(context.release(), observed, states),
+        removes_for_good=removes_for_good(specs, states, is_on_host=is_on_host),
     )
     context.note(homes=homes, result=result)
     live.record(services)
@@ -78,7 +82,8 @@ def restore(context: UpdateContext) -> Finding:
     """Put the old data back."""
     context.turn.report("note", "", f"going back to the old images and the old data: {context.attempt.result.cause}")
     retained = dict.fromkeys(context.live.restore(), now_ms() + RETAINED_MS)
-    context.save(replace(context.history, retained=context.history.retained | retained))
+    if not context.attempt.result.removes_for_good:
+        context.save(replace(context.history, retained=context.history.retained | retained))
     context.note(homes=context.live.homes())
     return PASSED
 

@@ -90,7 +90,16 @@ def written_folders(containers: Iterable[VmSpec]) -> set[str]:
 def writes_outside(specs: Sequence[VmSpec], states: Collection[str]) -> bool:
     """Whether services can change files that no undo takes back: those of a library, a share or a NAS."""
     written = {share.name for spec in specs for share in spec.shares if not share.is_read_only}
-    return bool(written.difference(states)) or any(not mount.is_read_only for spec in specs for mount in spec.nas_mounts)
+    return bool(written.difference(states)) or _writes_to_nas(specs)
+
+
+def removes_for_good(specs: Sequence[VmSpec], states: Collection[str], *, is_on_host: bool) -> bool:
+    """Whether services can remove such files past virtiofsd, which alone keeps them for the undo of an update."""
+    return _writes_to_nas(specs) or (is_on_host and not written_folders(specs).issubset(states))
+
+
+def _writes_to_nas(specs: Sequence[VmSpec]) -> bool:
+    return any(not mount.is_read_only for spec in specs for mount in spec.nas_mounts)
 
 
 def uses_folders(container: VmSpec) -> bool:

@@ -84,6 +84,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The time for `app restore --at` that gives the old images with their data."""
     has_other_data: bool = False
     """The app can write to a host folder, a network share or a volume that cannot go back."""
+    removes_for_good: bool = False
+    """A file that the new images import from there is then only in the data that an undo replaces, so that never expires."""
     has_state_folders: bool = False
     """An undo keeps the files that it replaces in them."""
     checked: str = ""

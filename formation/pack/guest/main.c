@@ -27,6 +27,7 @@ int main(int count, char **arguments) {
     if (!strcmp(command, "router")) return manage_router(count - 2, arguments + 2);
     if (!strcmp(command, "watches")) return connect_watches();
     if (!strcmp(command, "use")) return print_use();
+    if (!strcmp(command, "own-listeners")) return print_own_listeners();
     if (!strcmp(command, "button")) return watch_power_button();
     if (!strcmp(command, "export")) return serve_exports();
     if (!strcmp(command, "volumes")) return manage_volumes(count - 2, arguments + 2);

@@ -84,6 +84,20 @@ def test_a_version_that_damages_the_live_data_is_undone_with_its_data(vm, kind):
     play(story, vm=vm, services={"web": WEB})
 
 
+def test_replaced_data_that_may_have_an_imported_file_does_not_expire():
+    async def story(scene):
+        scene.patch.setattr(switch, "RETAINED_MS", 30_000)
+        scene.patch.setattr(switch, "removes_for_good", lambda *_, **__: True)
+        await scene.turn_on()
+        await scene.registry.move({DB_TAG: "sly"})
+        assert (await scene.result()).ending == "undone"
+        await trio.sleep(NEXT_RUN_S)
+        assert len(await scene.do(lambda apps: apps._api.fetch(LIST_DISKS)["disks"])) == 1
+        assert "only in the replaced data" in scene.messages[0]
+
+    play(story, services={"web": WEB})
+
+
 @deep
 def test_a_version_that_listens_and_ends_later_fails_its_rehearsal():
     async def story(scene):

@@ -1,4 +1,4 @@
-"""Lists and probes the listeners of a guest. It needs only programs that the guests of every release have."""
+"""Lists and probes the listeners of a guest. Unless noted, it needs only programs that the guests of every release have."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ _TRANSPORTS = {b"0A": "tcp", b"07": "udp"}
 _TABLES = ("/proc/net/tcp", "/proc/net/tcp6", "/proc/net/udp", "/proc/net/udp6")
 ALL_LISTENERS_PROGRAM = (BUSYBOX, "grep", "-hs", "-m", "1000", ":0000 0[7A] ", *_TABLES)
 """Prints the listening TCP sockets and the unconnected UDP sockets."""
+OWN_LISTENERS_PROGRAM = (AGENT, "own-listeners")
+"""Likewise for a service in its host's network, without those of other programs. Only its guest is certain to have it."""
 _HTTP_PROGRAM = tuple(map(re.compile, (BUSYBOX, "timeout", "[0-9]{1,4}", AGENT, "connect", "[0-9]{1,5}", "/[!-~]*", "[!-~]+")))
 
 

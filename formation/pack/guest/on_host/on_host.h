@@ -14,6 +14,11 @@
 /* `agent machine`. Returns the exit status. */
 int run_machine(void);
 
+/* ---- own_listeners.c */
+
+/* `agent own-listeners`. Returns the exit status. */
+int print_own_listeners(void);
+
 /* ---- kernel.c */
 
 /* Whether this runtime, or the one that has this container, uses the host's kernel. */

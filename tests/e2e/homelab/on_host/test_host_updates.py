@@ -1,0 +1,72 @@
+"""Unattended updates of an app on the host."""
+
+import pytest
+
+from tests.e2e.homelab.images import Image
+from tests.e2e.homelab.lan import MARKS, home_lan
+from tests.e2e.homelab.test_nas import sh
+
+pytestmark = [pytest.mark.deep("host"), pytest.mark.timeout(1800), *MARKS]
+UPDATE_TIMEOUT_S = 900
+
+
+@pytest.fixture(scope="module")
+def attic():
+    with home_lan() as lan:
+        yield lan.add_node("attic")
+
+
+def publish(attic, name, script):
+    files = {"/www/index.html": "hello", "/start": f"trap exit TERM\n{script} & wait"}
+    attic.lan.publish(name, Image(files=files, config={"Cmd": ["sh", "/start"]}))
+
+
+def deploy(attic, name, compose):
+    attic.formation("up", "--on-host", "--yes", cwd=attic.lan.project(name, compose))
+    attic.formation("app", "updates", name, "--mode", "apply", "--wait-days", "30")
+
+
+def update(attic, name, script):
+    publish(attic, name, script)
+    attic.formation("app", "updates", name, "--now", status=None, timeout_s=UPDATE_TIMEOUT_S)
+    return attic.json("app", "updates", name)["last"]
+
+
+@pytest.mark.parametrize("pid", ["", "pid: host"])
+def test_a_service_in_the_hosts_network_is_checked_on_its_own_ports(attic, pid):
+    name = "hub-pids" if pid else "hub"
+    publish(attic, name, "httpd -f -p 8123 -h /www")
+    # The node's own ports are open beside it.
+    deploy(attic, name, f"services: {{web: {{image: {name}, network_mode: host, user: '1000', {pid}}}}}")
+
+    last = update(attic, name, "httpd -f -p 8123 -h /tmp")
+    assert (last["outcome"], "web:8123 gives HTTP status 404" in last["text"]) == ("rejected", True), last
+    last = update(attic, name, "httpd -f -v -p 8123 -h /www")
+    assert (last["outcome"], last["text"].rpartition("; ")[2]) == ("updated", "checked: HTTP on web:8123")
+    attic.formation("down", "-p", name)
+
+
+@pytest.fixture(scope="module")
+def undone_import(attic):
+    """The new version fails only in the live app: a sealed clone sees its libraries through an overlay."""
+    scan = attic.lan.directory / "consume" / "scan"
+    scan.parent.mkdir()
+    scan.write_text("invoice")
+    publish(attic, "paper", "httpd -f -p 80 -h /www")
+    volumes = f"[data:/data, {scan.parent}:/consume]"
+    deploy(attic, "paper", f"{{services: {{web: {{image: paper, volumes: {volumes}}}}}, volumes: {{data: {{}}}}}}")
+    script = "mv /consume/scan /data; grep -q ' /consume overlay ' /proc/mounts || exit 1; httpd -f -p 80 -h /www"
+    return scan, update(attic, "paper", script)
+
+
+def test_the_owner_learns_where_an_imported_file_is(attic, undone_import):
+    _, last = undone_import
+    assert (last["outcome"], sh(attic, "paper-web", "ls /data")) == ("undone", "")
+    assert "only in the replaced data, which is kept" in last["text"]
+    assert len(attic.json("disk", "list")) == 1
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="only virtiofsd keeps the files that an update removes")
+def test_an_imported_file_comes_back(undone_import):
+    scan, _ = undone_import
+    assert scan.exists()
