@@ -22,6 +22,7 @@ from formation.core.event import (
     parse_event,
 )
 from formation.core.model.workload.guest import BoundMount, GuestOptions
+from formation.core.model.workload.host.on_host import OnHost
 from formation.core.model.workload.sizing import Sizing
 from formation.core.spec import VmSpec, definition_of
 from formation.releases import release_of
@@ -40,6 +41,7 @@ LATER_FIELDS = (
     *("is_app_vm", "runs_in", "runs_in_id", "container", "ContainerOptions", "further_disks", "only_volumes", "root_of"),
     *("clone_of", "is_sealed", "is_offline", "source_name", "discards_point"),
     *("LanOptions", "LanLink", "LoopbackPort", "RelayedPorts", "NasMount", "NasVolume", "SerialDevice"),
+    *("on_host", "OnHost", "HostDevice", "HostMount"),
 )
 """Fields that were added to released events, and their types. An event that sets one needs a newer release."""
 
@@ -83,6 +85,14 @@ def test_ulimits_need_their_release() -> None:
     for count, is_new in ((8, False), (9, True)):
         request = request_like(msgspec.structs.replace(spec, networks=tuple(f"n{number}" for number in range(count))))
         assert (request.needed_release == "0.4.0") is is_new
+
+
+def test_an_app_on_the_host_needs_its_release() -> None:
+    spec = VmSpec(name="web", image="sha256:" + "0" * 64, image_name="", vcpus=1, memory_mib=256, disk_gib=1)
+    for on_host, release in ((msgspec.UNSET, "0.2.0"), (OnHost(), "0.5.0")):
+        each = msgspec.structs.replace(spec, guest=GuestOptions(hostname="web", on_host=on_host))
+        for event in (request_like(each), VmRedefined(definition=definition_of(each))):
+            assert (event.needed_release, b"on_host" in event_body(event)) == (release, release == "0.5.0")
 
 
 def test_a_dial_address_needs_its_release() -> None:
