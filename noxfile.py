@@ -41,7 +41,7 @@ CLEAN_UP_S = 40.0
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # A failed check repeats this many of its lines at the end of the log.
 CHECK_LINE_COUNT = 2
-UV = "uv==0.13.8"
+UV = "uv==0.14.1"
 
 
 @nox.session

@@ -32,7 +32,7 @@ UNORDERED = "unordered"
 IMAGES = "images"
 FOLDER = Path(__file__).parent
 ROOT = FOLDER.parents[1]
-NODE_MAJOR_MIN = 20
+NODE_MAJOR_MIN = 26
 # Sixteen peers may start at once on shared cores, and each needs a second for imports.
 START_TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 10.0

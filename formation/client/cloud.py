@@ -206,7 +206,7 @@ class Vms:
             "publish": None if publish is None else tuple(publish),
             "env": None if env is None else dict(env),
         }
-        wanted = {key: value for key, value in given.items() if value is not None} | more
+        wanted: dict[str, Any] = {key: value for key, value in given.items() if value is not None} | more
         if attach:
             mounts = tuple(self._cloud.volumes.get(volume).mounted_at(path) for volume, path in attach.items())
             wanted["volumes"] = (*wanted.get("volumes", ()), *mounts)

@@ -39,7 +39,8 @@ def request_event(**fields: Any) -> VmRequested:
         and all(is_plain_guest_path(volume.path) for volume in fields.get("volumes", ()))
     ):
         return VmRequested(**fields)
-    return VmSubmitted(**fields | {name: tuple(fields.get(name, ())) for name in ("only_on", "named_volumes")})
+    fields |= {name: tuple(fields.get(name, ())) for name in ("only_on", "named_volumes")}
+    return VmSubmitted(**fields)
 
 
 def update_event(*, process: ProcessSpec | None = None, **fields: Any) -> VmUpdated:

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 FOLDER = Path(__file__).parent
-NODE_MAJOR_MIN = 20
+NODE_MAJOR_MIN = 26
 START_TIMEOUT_S = 20.0
 CALL_TIMEOUT_S = 40.0
 

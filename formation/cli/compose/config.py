@@ -209,10 +209,10 @@ def _service(given: dict[str, Any]) -> dict[str, Any]:
         service["networks"] = {name: options or None for name, options in service["networks"].items()}
     if "extra_hosts" in service:
         service["extra_hosts"] = [f"{name}={each}" for name, addresses in service["extra_hosts"].items() for each in addresses]
-    service = json.loads(json.dumps(service, sort_keys=True))
-    if "ports" in service:
-        service["ports"] = [_port(each) if isinstance(each, dict) else each for each in service["ports"]]
-    return service
+    ordered: dict[str, Any] = json.loads(json.dumps(service, sort_keys=True))
+    if "ports" in ordered:
+        ordered["ports"] = [_port(each) if isinstance(each, dict) else each for each in ordered["ports"]]
+    return ordered
 
 
 def _port(given: dict[str, Any]) -> dict[str, Any]:

@@ -221,7 +221,7 @@ def _plan(project: Project, model: Model, request: _Request, *, is_attached: boo
     plan = project.apps.plan(
         app,
         build=request.build or request.pull == "build",
-        pull=None if request.pull in ("policy", "build") else request.pull,  # type: ignore[arg-type]
+        pull=None if request.pull in ("policy", "build") else request.pull,
         force_recreate=[name for name in wanted if (request.force_recreate if name in named else request.recreates_deps)],
         remove_orphans=removes,
         stopped=stopped,

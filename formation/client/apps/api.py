@@ -164,7 +164,8 @@ class Apps:
 
         if options and isinstance(app, AppDefinition):
             raise UsageError(f"{min(options)} has no effect on an app that is already loaded", hint="pass it to load")
-        definition = app if isinstance(app, AppDefinition) else self.load(app, **{"may_use_host": True} | options)
+        options.setdefault("may_use_host", True)
+        definition = app if isinstance(app, AppDefinition) else self.load(app, **options)
         definition = definition if on_host is None else replace(definition, wants_host=on_host)
         if force_recreate is True:
             force_recreate = [file_server.NAME, *(service.name for service in definition.services)]

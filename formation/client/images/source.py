@@ -90,6 +90,6 @@ def _content(path: Path, status: os.stat_result) -> str:
         if not stat.S_ISREG(status.st_mode):
             return ""
         with open_user_file(path, hint="") as file:
-            return hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type] # a plain file
+            return str(hashlib.file_digest(file, "sha256").hexdigest())  # type: ignore[call-overload] # a plain file
     except (OSError, UsageError):
         return "unreadable"

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from graphlib import TopologicalSorter
+from typing import Any
 
 import msgspec
 
@@ -258,7 +259,8 @@ def _finish(draft: Draft, drafts: Mapping[str, Draft], everyone: Mapping[str, Dr
         # The limit of an app VM's volumes is checked once the images are known.
         moved = {"volumes": (), "named_volumes": (), "shares": ()} if container else {}
         check_shares(fields.get("shares", ()), volume_paths=(), count_max=APP_VM_SHARE_COUNT_MAX)
-        _check_spec(VmSpec(**fields | moved | _PLACEHOLDERS | {"replica": int("scaling" in fields)}))
+        checked: dict[str, Any] = fields | moved | _PLACEHOLDERS | {"replica": int("scaling" in fields)}
+        _check_spec(VmSpec(**checked))
     is_stand_in_name_free = all(other.vm_name != f"{draft.vm_name}-next" for other in drafts.values())
     # Two versions would use the same files at once, which a service that is not replicated rarely expects.
     lends_volumes = any(lender is draft for other in everyone.values() for lender, _ in other.volumes_from)

@@ -203,7 +203,7 @@ def _describe(directory: Path, path: str) -> ContextItem:
             if entry.kind == "other":
                 raise _no_file(path)
             with open_plain(name, folder_fd=folder_fd) as file:
-                content = hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type] # a plain file
+                content = hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[call-overload] # a plain file
                 return ContextItem(path, "file", entry.executable, os.fstat(file.fileno()).st_size, content)
     except OSError as exc:
         raise _unreadable(directory / path, exc) from exc
@@ -247,7 +247,7 @@ def _read(directory: Path, entry: ContextEntry, directory_fd: int, *, room_bytes
         if len(data) <= room_bytes:
             return ContextFile(path=path, kind="file", executable=entry.executable, data=data)
         file.seek(0)
-        digest = hashlib.file_digest(file, "sha256").digest()  # type: ignore[arg-type] # a plain file
+        digest = hashlib.file_digest(file, "sha256").digest()  # type: ignore[call-overload] # a plain file
         on_disk = DiskFile(context_dir=directory, path=path, size_bytes=file.tell(), sha256=digest)
     return ContextFile(path=path, kind="file", executable=entry.executable, on_disk=on_disk)
 

@@ -169,7 +169,7 @@ class StatusReporter:
         reason = failure or "; ".join(filter(None, (status.reason, self._disk_notice(record), ports_notice)))
         shown = (self._state.view.vm(vm_id, Level.OBSERVED) or record).status
         is_shown = (shown.phase, shown.address, shown.reason) == (status.phase, address, reason)
-        fields = status_fields(record) | {"address": address, "ports": ports, "reason": reason}
+        fields: dict[str, Any] = status_fields(record) | {"address": address, "ports": ports, "reason": reason}
         if not is_shown or self._observer.reported(vm_id, generation) is not ReportedStatus.READY:
             is_up = status.phase is VmPhase.RUNNING
             await self.report(VmReady(**fields, boot_ms=boot_ms) if is_up else NetLeased(**fields), vm_id)

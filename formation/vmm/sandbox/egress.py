@@ -112,7 +112,8 @@ def read_blocked(group: str) -> list[tuple[int, int, float]]:
     with OwnedFd(os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as group_fd:
         program_ids = bpf.attached_ids(group_fd, place=_CONNECT4)
     entries = bpf.read_first_map(program_ids[-1], count_max=BLOCKED_COUNT_MAX) if program_ids else {}
-    return [(*struct.unpack("=II", key), (ticks << 30) / 1e9) for key, ticks in entries.items()]
+    unpacked = ((struct.unpack("=II", key), ticks) for key, ticks in entries.items())
+    return [(address, port, (ticks << 30) / 1e9) for (address, port), ticks in unpacked]
 
 
 def suspend(parent: str, servers: FileServers, *, is_suspended: bool) -> None:

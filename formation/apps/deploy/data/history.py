@@ -147,7 +147,8 @@ def _with_changes(service: ServiceDefinition, loaded: ServiceDefinition, given: 
     names = (each.name for each in dataclasses.fields(service) if getattr(given, each.name) != getattr(loaded, each.name))
     fields = {key: value for key, value in service.fields.items() if key in given.fields or key not in loaded.fields}
     fields |= {key: value for key, value in given.fields.items() if value != loaded.fields.get(key, UNSET)}
-    return dataclasses.replace(service, **{name: getattr(given, name) for name in names} | {"fields": fields})
+    changed = dataclasses.replace(service, **{name: getattr(given, name) for name in names})
+    return dataclasses.replace(changed, fields=fields)
 
 
 def path_volumes(observed: Observed, *, named: Collection[str] = ()) -> dict[str, str]:

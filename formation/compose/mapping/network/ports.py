@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import ip_address
+from typing import Any
 
 from msgspec import UNSET
 
@@ -150,7 +151,8 @@ def _map_routes(draft: Draft) -> None:
         message = "with tls: passthrough, HTTP is always redirected"
         draft.warn(draft.settings["https_redirect"].node, message, "remove https_redirect")
     if port := draft.setting("port") or _guest_port(draft, _TLS_PORTS if is_passed else _HTTP_PORTS):
-        ports = {"tls_port": port} if is_passed else {"port": port, "redirects": draft.setting("https_redirect", UNSET)}
+        redirects = draft.setting("https_redirect", UNSET)
+        ports: dict[str, Any] = {"tls_port": port} if is_passed else {"port": port, "redirects": redirects}
         draft.routes += [Route(key=name, **common, **ports) for name in draft.setting("hostname")]
 
 

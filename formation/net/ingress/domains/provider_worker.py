@@ -17,7 +17,7 @@ from contextlib import redirect_stdout
 from http import HTTPStatus
 from typing import Any
 
-from lexicon._private.discovery import find_providers, load_provider_module
+from lexicon._private.discovery import find_missing_extras, find_providers, load_provider_module
 from lexicon.config import ConfigResolver
 from lexicon.exceptions import AuthenticationError
 from tldextract import TLDExtract
@@ -37,7 +37,7 @@ Failure = dict[str, object]
 def apply(domain: Mapping[str, Any], changes: Sequence[Mapping[str, str]]) -> Failure | None:
     """Apply `Change`s with the access of a `Domain`."""
     name, credentials = domain["provider"], domain["credentials"]
-    known = [each for each, is_installed in find_providers().items() if is_installed and each not in _LOCAL_PROVIDERS]
+    known = [each for each in find_providers() if each not in _LOCAL_PROVIDERS and not find_missing_extras(each)]
     if name not in known:
         return {"cause": "the provider is unknown", "hint": f"use one of {', '.join(known)}", "is_usage": True}
     provider_class = load_provider_module(name).Provider

@@ -193,7 +193,7 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
         began_s = trio.current_time()
         if template is not None:
             request = self._pending[vm_id]
-            values = _values_of(request) | {"initrd_paths": (), "config_cpio": b""}
+            values: dict[str, Any] = _values_of(request) | {"initrd_paths": (), "config_cpio": b""}
             try:
                 return await super().boot_vm(CloneRequest(**values, template=template, handed_cpio=request.config_cpio))
             except HostError as exc:
