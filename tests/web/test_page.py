@@ -36,7 +36,7 @@ def needs(program: str) -> pytest.MarkDecorator:
 @needs("node")
 def test_the_javascript_tests_pass() -> None:
     result = subprocess.run(
-        ["node", "--test", *map(str, Path(__file__).parent.glob("*.test.mjs"))],
+        ["node", "--test", "--test-reporter=tap", *map(str, Path(__file__).parent.glob("*.test.mjs"))],
         capture_output=True,
         text=True,
         check=False,
