@@ -4,16 +4,20 @@ import json
 from dataclasses import replace
 
 import pytest
+import trio
 
 from formation.core.errors import ConflictError, UsageError
 from formation.core.model.workload.reasons import IN_VM, POWERED_OFF
 from formation.node.http.caller import Caller
 from formation.vmm.hypervisor.interface import is_on_host
+from tests.sim.nodes.first_machine import take_over
 from tests.sim.nodes.inbox import claim
 from tests.sim.nodes.on_host import ROOT
 from tests.sim.nodes.plan import APP
 from tests.sim.test_access import LOCAL_USER, OWNER, allowed, change, client_as
 from tests.sim.test_app_backups import DB, play
+from tests.sim.test_recover_machines import lose
+from tests.sim.test_recover_machines import play as play_loss
 from tests.unit.node.nodes import OTHER, USER, eventually
 
 pytestmark = pytest.mark.slow
@@ -88,3 +92,25 @@ def test_an_app_is_on_the_host_only_while_it_is_allowed():
         assert places(world) == [False]
 
     play(story, is_deployed=False)
+
+
+@pytest.mark.parametrize(("caller", "is_allowed"), [(ROOT, True), (LOCAL_USER, False)])
+def test_a_recovery_asks_root_of_the_survivor_for_the_host(caller, is_allowed):
+    async def story(world, command, do):
+        for each in world.worlds:
+            each.why_not_on_host = ""
+        world.plan = replace(world.plan, on_host=(0, 1))
+        (file,) = world.folder.rglob("compose.yaml")
+        world.client = lambda index: client_as(world, index, (ROOT, caller)[index])
+        command.__self__._terminal._apis.clear()
+        await do(lambda cloud: cloud.apps.apply(cloud.apps.plan(file.parent, environ={}, on_host=True), yes=True))
+        await trio.sleep(130)
+        await lose(world, 0)
+
+        status, _, plan = await command("recover", at=1)
+        assert (status, "run on the host's kernel" in plan) == (2, is_allowed), plan
+        status, messages = await take_over(world, command, "recover --yes")
+        assert (status, places(world)) == (0, [is_allowed]), messages
+        assert (f"sudo formation app allow {APP} host-kernel" in messages) is not is_allowed
+
+    play_loss(story, voter_count=1, node_count=2)

@@ -27,6 +27,8 @@ from formation.core.model.workload.host.access import (
     is_for_host,
     is_local,
 )
+from formation.core.model.workload.host_rights import host_permissions
+from formation.core.spec import VmSpec
 from formation.core.spec.access import required_access
 from formation.releases import Capability
 
@@ -90,6 +92,14 @@ def needs_of_release(services: Iterable[ServiceRelease]) -> list[Need]:
     for service in services:
         needs += [Need(permission=each, reason=service.name, is_required=True) for each in required_access(service.spec)]
     return needs
+
+
+def needs_on_host(specs: Collection[VmSpec]) -> list[Need]:
+    """Return what an app needs to stay on the host's kernel when it changes machines. Without that, it runs in a VM."""
+    if not any(spec.is_app_vm and spec.on_host for spec in specs):
+        return []
+    permissions = (each for spec in specs if spec.runs_in and spec.guest for each in host_permissions(spec.guest))
+    return [Need(permission=each, reason="it ran on the host", is_required=False) for each in dict.fromkeys(permissions)]
 
 
 def plan_access(

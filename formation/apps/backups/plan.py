@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from msgspec import UNSET
 
-from formation.apps.access.plan import AccessPlan, Need, plan_access
+from formation.apps.access.plan import AccessPlan, Need, needs_on_host, plan_access
 from formation.apps.backups.catalog import Found, Source, source_text, substitution_warning
 from formation.apps.backups.changes import Changes, Circumstances, plan_volumes, plan_whole_app
 from formation.apps.backups.choice import Attempt, Finder, unfinished
@@ -221,9 +221,17 @@ def plan_restore(
 
 def _plan_saved_access(given: Circumstances, settings: SavedSettings | None, changes: Changes) -> AccessPlan:
     required = {need.permission for need in changes.access.actions}
-    optional = [each for each in (settings.allowed if settings else ()) if each not in required]
-    needs = [Need(permission=each, reason="the app had it", is_required=False) for each in optional]
-    return plan_access(given.session, needs, given.observed, {})
+    allowed = settings.allowed if settings else ()
+    needs = [Need(permission=each, reason="the app had it", is_required=False) for each in allowed]
+    if settings is None and not given.options.is_partial and not _has_live_node(given):
+        needs = needs_on_host([service.spec for service in changes.target.services])
+    return plan_access(given.session, [each for each in needs if each.permission not in required], given.observed, {})
+
+
+def _has_live_node(given: Circumstances) -> bool:
+    """Whether the app can stay where it has its permissions."""
+    live = {row["node_id"] for row in given.session.nodes() if row["live"]}
+    return any(vm.node_id in live for vm in given.observed.members())
 
 
 def _objection(given: Circumstances, choice: Choice, changes: Changes) -> ConflictError | None:

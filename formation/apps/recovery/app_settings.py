@@ -33,6 +33,7 @@ def restore_with_settings(session: AppSession, restore: Restore, report: Reporte
     """Run a restore, and return the number of its release. A setting that fails is only a warning."""
     plan, saved = restore.plan, restore.plan.settings
     if saved is None:
+        _warn_of_failure(report, "its permissions", lambda: apply_access(session, plan.saved_access, report))
         return restore.run(on_running)
     _warn_of_failure(report, "its names and networks", lambda: restore_names(session, plan.found.backup, saved))
     _warn_of_failure(report, "its permissions", lambda: _restore_access(session, plan.saved_access, saved, report))
@@ -41,7 +42,7 @@ def restore_with_settings(session: AppSession, restore: Restore, report: Reporte
     return number
 
 
-def _warn_of_failure(report: Reporter, what: str, step: Callable[[], None]) -> None:
+def _warn_of_failure(report: Reporter, what: str, step: Callable[[], object]) -> None:
     try:
         step()
     except FormationError as exc:

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from formation.apps.access.plan import AccessPlan, apply_access, needs_on_host, plan_access
 from formation.apps.backups.catalog import CLUSTER, Found, Source
 from formation.apps.backups.plan import RestorePlan, plan_restore
 from formation.apps.backups.restore import Restore
@@ -42,20 +43,33 @@ class AppRecovery(StrandedRecovery):
         """Receives the progress of `apply` and `wait_until_back`."""
         self._saved, self._may_grant_access = saved, may_grant_access
         self._plans: dict[str, RestorePlan] = {}
+        self._host_access: dict[str, AccessPlan] = {}
         self._attempted: set[str] = set()
         self._stopped: dict[str, frozenset[str]] = {}
         self.damage: dict[str, str] = {}
         """What is wrong with the backup of each app that was restored from its older copy instead."""
 
+    def plan(self, *, needs_quorum: bool = True) -> list[Stranded]:
+        """See the base class. An app's permissions on the host were lost with its machine, so this one is asked for them."""
+        items = super().plan(needs_quorum=needs_quorum)
+        # The plan of a restore has them already.
+        for app in sorted({item.app for item in items if not item.problem} - {"", *self._plans}):
+            observed = (session := self._session(app)).observe()
+            needs = needs_on_host([vm.spec for vm in observed.vms.values() if vm.spec.app_name == app])
+            self._host_access[app] = plan_access(session, needs, observed, {}, may_grant=self._may_grant_access)
+        return items
+
     def consequences(self) -> list[str]:
-        """Return what the owner must confirm about the host folders of the planned apps."""
-        return [
-            f"{app}: {text}" for app, plan in self._plans.items() for text in (*plan.folders.questions, *plan.access.questions)
-        ]
+        """Return what the owner must confirm about the host folders and permissions of the planned apps."""
+        questions = {app: (*plan.folders.questions, *_access_questions(plan)) for app, plan in self._plans.items()}
+        questions |= {app: access.questions for app, access in self._host_access.items()}
+        return [f"{app}: {text}" for app, texts in questions.items() for text in texts]
 
     def apply(self, plan: Sequence[Stranded]) -> list[Stranded]:
         """Restore the apps last. That waits for their services, which may need what the rest has."""
         others = [item for item in plan if item.problem or item.app not in self._plans]
+        for app in sorted({item.app for item in others} & self._host_access.keys()):
+            self._allow_on_host(app)
         results = {item.id: item for item in super().apply(others)}
         errors = self._restore_all()
         for item in plan:
@@ -79,6 +93,13 @@ class AppRecovery(StrandedRecovery):
             awaited = ", ".join(f"{own_name(name)} ({state})" for name, state in late.items())
             self.report("waiting", "", awaited, since_s=started_s)
         return before
+
+    def _allow_on_host(self, app: str) -> None:
+        report = self.report.about(app)
+        try:
+            apply_access(self._session(app), self._host_access[app], report)
+        except FormationError as exc:
+            report("warning", "", f"it is not allowed on the host: {exc.message} ({exc.hint})")
 
     def _with_copy(self, item: Stranded) -> Stranded:
         lost, members = self._stranded(), [vm for vm in self._vms() if item.app and app_of(vm) == item.app]
@@ -133,7 +154,7 @@ class AppRecovery(StrandedRecovery):
             plan = self._plan_restore(app, CLUSTER)
         except FormationError:
             return None
-        return plan if set(plan.access.questions).issubset(confirmed.access.questions) else None
+        return plan if set(_access_questions(plan)).issubset(_access_questions(confirmed)) else None
 
     def _plan_restore(self, app: str, source: Source | None) -> RestorePlan:
         plan = plan_restore(self._session(app), source, "0s", self._signer.key, libraries=self._saved.get(app))
@@ -152,6 +173,10 @@ class AppRecovery(StrandedRecovery):
 
     def _session(self, app: str) -> AppSession:
         return AppSession(self._api, lambda: self._signer, app)
+
+
+def _access_questions(plan: RestorePlan) -> tuple[str, ...]:
+    return (*plan.access.questions, *plan.saved_access.questions)
 
 
 def origin_text(taken_ms: int) -> str:
