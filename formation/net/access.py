@@ -29,7 +29,7 @@ class AllowedAccess:
         self.unusable: Set[str] = frozenset()
         """The permissions that had an obstacle at the last check."""
         self.owner_nodes: Callable[[str], Collection[str]] = lambda _: ()
-        """Returns the ids of the nodes that an account owns."""
+        """Returns the ids of the other nodes that an account owns, or has owned until they left the cluster."""
         self.changed = trio.Event()
         """Set, and replaced, at each change. Take it before you read the permissions, and then wait for it."""
 

@@ -114,3 +114,17 @@ def test_a_recovery_asks_root_of_the_survivor_for_the_host(caller, is_allowed):
         assert (f"sudo formation app allow {APP} host-kernel" in messages) is not is_allowed
 
     play_loss(story, voter_count=1, node_count=2)
+
+
+def test_the_host_mounts_no_disk_that_another_accounts_node_has_written():
+    async def story(world, command, do):
+        world.worlds[1].why_not_on_host = ""
+        world.client = lambda index: client_as(world, index, ROOT)
+        await lose(world, 0)
+        assert (await take_over(world, command, "recover --yes"))[0] == 0
+        (file,) = world.folder.rglob("compose.yaml")
+        await do(lambda cloud: cloud.apps.apply(cloud.apps.plan(file.parent, environ={}, on_host=True), yes=True), 1)
+        assert places(world) == [False]
+        assert "another account's node has run it" in world[1].local.enclosing_vm(world.vms_of("db")[0]).status.reason
+
+    play_loss(story, voter_count=1, node_count=2, owners={0: OTHER})

@@ -118,6 +118,10 @@ class OwnerSettings:
         """Return this node and the other members that an owner is known to own, sorted by id."""
         return sorted({self.node_id, *map(NodeId, filter(self._state.view.may_write, self._owners[account].peers))})
 
+    def verified_peers(self, account: str) -> frozenset[str]:
+        """Return the other nodes that have proved to be an owner's, also those that have left the cluster since."""
+        return self._owners[account].peers
+
     def ownership(self, account: str) -> Ownership:
         """Return the proof that an owner owns this node."""
         return self._owners[account].ownership

@@ -63,7 +63,7 @@ class AccessStore:
             self._here = {(each.owner, each.app): understood(each.grant) for each in stored}
         except UnreadableFileError as exc:
             self._unreadable = exc
-        owners.on_change, access.owner_nodes = self._refresh, owners.nodes
+        owners.on_change, access.owner_nodes = self._refresh, owners.verified_peers
         self._refresh()
 
     def problems(self) -> Iterator[Problem]:
