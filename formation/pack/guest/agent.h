@@ -9,6 +9,8 @@
 
 /* The initramfs stays mounted here. */
 #define RUNTIME "/run/formation"
+/* Exists in a sealed clone. */
+#define SEALED RUNTIME "/formation/vm/overlay_shares"
 #define AGENT RUNTIME "/formation/agent"
 #define BUSYBOX RUNTIME "/base/bin/busybox"
 /* Where an app VM or a file server has its volumes, as in formation/core/model/workload/guest.py. */

@@ -18,11 +18,11 @@ OPEN_FILE_COUNT_MAX = 2000
 # A disk may have to spin up.
 TIMEOUT_S = 60
 
-# The link `namespaces` is made at each start of the service.
+# The link `namespaces` is made at each start of the service. An app on the host has its own `btime`, which counts.
 _SCRIPT = f"""
 b=$0
 $b date '+now %s'
-$b grep '^btime ' /proc/stat
+$b grep -hs '^btime ' /proc/stat {GUEST_HOME}/btime
 $b stat -c 'started %Y' {GUEST_HOME}/namespaces
 $b ip -o addr
 pids=$($b find {GUEST_HOME}/cgroup/service -name cgroup.procs -exec $b cat {{}} +)

@@ -16,6 +16,7 @@
 #include <unistd.h>
 
 #include "../net/vpn/vpn.h"
+#include "../on_host/on_host.h"
 #include "container.h"
 
 enum {
@@ -53,6 +54,7 @@ static bool prepare(const char *note) {
     if (mkdir(state_path(id, "runtime"), 0755) || chdir(state_path(id, "runtime")) || !unpack_archive()) return false;
     for (size_t i = 0; i < sizeof LINKS / sizeof *LINKS; i++)
         if (link(LINKS[i][0], LINKS[i][1])) return false;
+    if (!note_boot_time("formation/btime")) return false;
     return !mkdir(cgroup, 0755) && !mkdir(formatted("%s/runtime", cgroup), 0755) && !mkdir(formatted("%s/service", cgroup), 0755);
 }
 

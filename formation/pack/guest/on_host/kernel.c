@@ -5,6 +5,8 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mount.h>
+#include <sys/stat.h>
+#include <time.h>
 #include <unistd.h>
 
 #include "../net/router.h"
@@ -30,6 +32,16 @@ bool is_own_process(pid_t pid) {
     free(path);
     free(groups);
     return is_own;
+}
+
+bool note_boot_time(const char *path) {
+    struct stat marker;
+    if (!is_on_host()) return true;
+    if (stat(RUNTIME "/formation/vm/on_host", &marker)) return false;
+    /* In a clone, a file's time in whole seconds tells whether the original or this app has used it. */
+    time_t booted_s = marker.st_ctime + 1;
+    if (!access(SEALED, F_OK) && time(NULL) < booted_s) sleep(1);
+    return write_text(path, formatted("btime %lld\n", (long long)booted_s));
 }
 
 static bool keep_writable(const char *setting) {

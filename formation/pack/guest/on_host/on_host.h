@@ -27,6 +27,8 @@ bool is_on_host(void);
 bool is_in_host_network(void);
 /* Whether a process in /proc belongs to the app. */
 bool is_own_process(pid_t pid);
+/* On the host, store the app's own start in the form of /proc/stat, which has that of the host. */
+bool note_boot_time(const char *path);
 /* Mount /proc. On the host, only the settings of the caller's own namespaces can be changed there. */
 bool mount_proc(void);
 /* Give a new network namespace the kernel's defaults, in place of the settings that it inherits from the host. */

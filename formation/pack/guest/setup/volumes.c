@@ -54,7 +54,6 @@ enum {
 
 #define LIST "/run/formation/formation/vm/volumes"
 #define MAINTENANCE "/run/formation/formation/vm/maintenance"
-#define SEALED "/run/formation/formation/vm/overlay_shares"
 /* FITRIM of linux/fs.h: start, length and the smallest extent, in bytes. */
 #define TRIM _IOWR('X', 121, uint64_t[3])
 /* linux/ext4: the new size in the file system's blocks. */

@@ -46,6 +46,15 @@ def test_a_service_in_the_hosts_network_is_checked_on_its_own_ports(attic, pid):
     attic.formation("down", "-p", name)
 
 
+def test_a_version_that_ignores_the_data_is_rejected(attic):
+    script = "while date >>{}/diary; do sleep 0.1; done & httpd -f -p 80 -h /www"
+    publish(attic, "diary", script.format("/data"))
+    deploy(attic, "diary", "{services: {web: {image: diary, volumes: [data:/data]}}, volumes: {data: {}}}")
+    last = update(attic, "diary", script.format("/tmp"))
+    assert (last["outcome"], "does not use its data in /data" in last["text"]) == ("rejected", True), last
+    attic.formation("down", "-p", "diary")
+
+
 @pytest.fixture(scope="module")
 def undone_import(attic):
     """The new version fails only in the live app: a sealed clone sees its libraries through an overlay."""
@@ -63,7 +72,7 @@ def test_the_owner_learns_where_an_imported_file_is(attic, undone_import):
     _, last = undone_import
     assert (last["outcome"], sh(attic, "paper-web", "ls /data")) == ("undone", "")
     assert "only in the replaced data, which is kept" in last["text"]
-    assert len(attic.json("disk", "list")) == 1
+    assert "paper-data" in [row["name"] for row in attic.json("disk", "list")]
 
 
 @pytest.mark.xfail(strict=True, raises=AssertionError, reason="only virtiofsd keeps the files that an update removes")
