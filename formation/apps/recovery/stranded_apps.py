@@ -53,10 +53,8 @@ class AppRecovery(StrandedRecovery):
         """See the base class. An app's permissions on the host were lost with its machine, so this one is asked for them."""
         items = super().plan(needs_quorum=needs_quorum)
         # The plan of a restore has them already.
-        for app in sorted({item.app for item in items if not item.problem} - {"", *self._plans}):
-            observed = (session := self._session(app)).observe()
-            needs = needs_on_host([vm.spec for vm in observed.vms.values() if vm.spec.app_name == app])
-            self._host_access[app] = plan_access(session, needs, observed, {}, may_grant=self._may_grant_access)
+        apps = {item.app for item in items if not item.problem} - {"", *self._plans}
+        self._host_access = {app: self._plan_host_access(app) for app in sorted(apps)}
         return items
 
     def consequences(self) -> list[str]:
@@ -93,6 +91,12 @@ class AppRecovery(StrandedRecovery):
             awaited = ", ".join(f"{own_name(name)} ({state})" for name, state in late.items())
             self.report("waiting", "", awaited, since_s=started_s)
         return before
+
+    def _plan_host_access(self, app: str) -> AccessPlan:
+        session = self._session(app)
+        observed = session.observe()
+        needs = needs_on_host([vm.spec for vm in observed.vms.values() if vm.spec.app_name == app])
+        return plan_access(session, needs, observed, {}, may_grant=self._may_grant_access)
 
     def _allow_on_host(self, app: str) -> None:
         report = self.report.about(app)

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from formation.apps.access.plan import AccessPlan
 from formation.apps.backups.catalog import CLUSTER
 from formation.apps.engine.arrival import DamagedDataError
 from formation.apps.engine.waiting import ServiceError
@@ -19,7 +20,7 @@ class Home(AppRecovery):
     """Each app has two VMs on the lost node, and a backup that is newer than its copy."""
 
     def __init__(self, needs, *, without_folders=(), backup_error=None, copy_questions=()):
-        super().__init__(SimpleNamespace(), SimpleNamespace(), saved={})
+        super().__init__(SimpleNamespace(), SimpleNamespace(account_id="owner"), saved={})
         self.needs, self.without_folders = needs, without_folders
         self.backup_error, self.copy_questions = backup_error, copy_questions
         self.running, self.attempts = set(), []
@@ -49,7 +50,11 @@ class Home(AppRecovery):
             taken_ms=COPY_MS if is_copy else BACKUP_MS,
             found=SimpleNamespace(source=None if is_copy else "usb"),
             access=SimpleNamespace(questions=self.copy_questions if is_copy else ()),
+            saved_access=AccessPlan(),
         )
+
+    def _plan_host_access(self, app):
+        return AccessPlan()
 
     def _outline(self, app):
         """No app names those that it needs."""
