@@ -85,6 +85,8 @@ async def _carry(socket: Path, client: trio.SocketStream) -> None:
         with suppress(trio.BrokenResourceError):
             async for data in source:
                 await sink.send_all(data)
+        # Also after a reset, which the other side would otherwise take for silence.
+        with suppress(trio.BrokenResourceError):
             await sink.send_eof()
 
     async with await trio.open_unix_socket(str(socket)) as server, trio.open_nursery() as nursery:

@@ -4,6 +4,8 @@
 - TCP connections are limited per source and in total, because each uses a file descriptor.
 - Only HTTP/1.1 is served. Hypercorn upgrades to HTTP/2 and WebSocket on request, regardless of its configuration.
 - A client that stops reading is disconnected. Hypercorn shields sends from cancellation, so the handler would never end.
+- A body that its handler has not read is discarded. Hypercorn would hang on a large one, and close the connection unannounced
+  after a small one, so that the client loses the response or its next request.
 - A unix socket client gets operator rights, so its credentials are checked in addition to the socket's mode. The node's user
   and root are admitted, as are members of the `formation` group if that group owns the socket (as in the Debian package).
 """
@@ -15,6 +17,8 @@ import inspect
 import os
 import socket
 from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Any
 
 import h11
 import hypercorn.protocol
@@ -22,11 +26,13 @@ import hypercorn.trio.run
 import structlog
 import trio
 from hypercorn.events import Closed, Event, RawData, Updated
+from hypercorn.protocol.events import EndBody
 from hypercorn.protocol.h11 import H11Protocol
 from hypercorn.trio.tcp_server import TCPServer
 
 from formation.core.errors import HostError
-from formation.node.http.caller import UID_KEY, peer_uid
+from formation.node.http.caller import UID_KEY, Receive, Scope, Send, peer_uid
+from formation.node.http.inbox import Inbox
 from formation.node.http.sse import STALL_TIMEOUT_S
 from formation.p2p.limits.connections import group_of
 
@@ -107,6 +113,10 @@ class Connection(TCPServer):  # type: ignore[misc]
 class OnlyHttp1(H11Protocol):  # type: ignore[misc]
     """HTTP/1.1 that ignores upgrade requests (RFC 9110 section 7.8)."""
 
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.task_group: _Handlers = _Handlers(self.task_group)
+
     async def _check_protocol(self, event: object) -> None:
         """Do nothing; hypercorn would switch to HTTP/2 here."""
 
@@ -116,6 +126,48 @@ class OnlyHttp1(H11Protocol):  # type: ignore[misc]
             kept = [(name, value) for name, value in request.headers if name != b"upgrade"]
             request = h11.Request(method=request.method, target=request.target, headers=kept, http_version=request.http_version)
         await super()._create_stream(request)
+
+    async def _maybe_recycle(self) -> None:
+        """After a response, await the next request or close the connection, once the rest of the body has arrived."""
+        # This runs in the handler's task, which may cancel itself when its request ends. The connection would then hang.
+        with trio.CancelScope(deadline=trio.current_time() + STALL_TIMEOUT_S, shield=True):
+            is_answered = self.connection.our_state in (h11.DONE, h11.MUST_CLOSE)
+            if not is_answered or self.connection.their_state is not h11.SEND_BODY:
+                await super()._maybe_recycle()
+                return
+            await self._close_stream()
+            self.stream = _UnreadBody(on_end=super()._maybe_recycle)
+            # The keep-alive timeout limits how long the client may go on sending.
+            await self.send(Updated(idle=True))
+
+
+class _Handlers:
+    """Starts each request's handler with an `Inbox` in place of hypercorn's queue."""
+
+    def __init__(self, task_group: Any) -> None:
+        self._task_group = task_group
+
+    async def spawn_app(self, app: Callable[..., Awaitable[None]], *arguments: Any) -> Send:
+        """Start the handler, and return the function that passes it a message."""
+        inbox = Inbox()
+
+        async def handle(scope: Scope, _: Receive, *others: Any) -> None:
+            await app(scope, inbox.receive, *others)
+
+        await self._task_group.spawn_app(handle, *arguments)
+        return inbox.put
+
+
+class _UnreadBody:
+    """Takes the place of a request that has its response, and discards the rest of its body."""
+
+    def __init__(self, *, on_end: Callable[[], Awaitable[None]]) -> None:
+        self._on_end = on_end
+
+    async def handle(self, event: object) -> None:
+        """Ignore all but the end of the body."""
+        if isinstance(event, EndBody):
+            await self._on_end()
 
 
 def _source(client: trio.socket.SocketType) -> str:

@@ -13,6 +13,7 @@ from typing import Any, cast
 
 import pytest
 import trio
+import trio.testing
 from hypercorn.config import Config
 from hypercorn.events import Closed, RawData
 from hypercorn.trio import serve
@@ -81,13 +82,13 @@ async def refuse_all(scope: Any, receive: Any, send: Any) -> None:
 
 
 @asynccontextmanager
-async def serving() -> AsyncIterator[int]:
+async def serving(app: Any = refuse_all) -> AsyncIterator[int]:
     """Run a TCP server and yield its port."""
     use_connections()
     config = Config()
     config.bind, config.errorlog, config.graceful_timeout = ["127.0.0.1:0"], None, 0.1
     async with trio.open_nursery() as nursery:
-        (address,) = await nursery.start(partial(serve, refuse_all, config, mode="asgi"))
+        (address,) = await nursery.start(partial(serve, app, config, mode="asgi"))
         yield int(address.rpartition(":")[2])
         nursery.cancel_scope.cancel()
 
@@ -146,9 +147,54 @@ async def test_connections_are_limited_per_source(monkeypatch: pytest.MonkeyPatc
             async with await trio.open_tcp_stream("127.0.0.1", port) as other:
                 assert await other.receive_some() == b""
         with trio.fail_after(KEPT_S / 2):
-            while http_connection._sources:  # noqa: ASYNC110 - there is no event to wait for
-                await trio.sleep(0.01)
+            await until_no_connection_is_left()
         assert await ask(port, b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+
+
+def upload_head(size_bytes: int) -> bytes:
+    return b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % size_bytes
+
+
+async def until_no_connection_is_left() -> None:
+    while http_connection._sources:  # noqa: ASYNC110 - there is no event to wait for
+        await trio.sleep(0.01)
+
+
+@pytest.mark.net
+@pytest.mark.parametrize("size_bytes", [2, 8 << 20], ids=["small", "larger than all buffers"])
+async def test_a_body_that_arrives_after_its_response_leaves_the_connection_usable(size_bytes: int) -> None:
+    """The response did not announce a close, so the client sends its next request on the same connection."""
+    async with serving() as port, await trio.open_tcp_stream("127.0.0.1", port) as stream:
+        with trio.fail_after(30):
+            for _ in range(3):
+                await stream.send_all(upload_head(size_bytes))
+                assert (await stream.receive_some()).startswith(b"HTTP/1.1 401")
+                await trio.testing.wait_all_tasks_blocked()
+                await stream.send_all(bytes(size_bytes))
+
+
+@pytest.mark.net
+async def test_a_client_that_reads_only_after_a_large_upload_gets_its_rejection() -> None:
+    async def refuse_late(scope: Any, receive: Any, send: Any) -> None:
+        # The queue of unread chunks fills meanwhile.
+        await trio.sleep(0.1)
+        await refuse_all(scope, receive, send)
+
+    async with serving(refuse_late) as port:
+        with trio.fail_after(30):
+            assert (await ask(port, upload_head(32 << 20) + bytes(32 << 20))).startswith(b"HTTP/1.1 401")
+            await until_no_connection_is_left()
+
+
+@pytest.mark.net
+async def test_an_unread_body_that_never_ends_loses_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Config, "keep_alive_timeout", 0.1)
+    async with serving() as port, await trio.open_tcp_stream("127.0.0.1", port) as stream:
+        await stream.send_all(upload_head(1 << 40))
+        assert (await stream.receive_some()).startswith(b"HTTP/1.1 401")
+        with trio.fail_after(30), pytest.raises(trio.BrokenResourceError):  # noqa: PT012
+            while True:
+                await stream.send_all(bytes(1024))
 
 
 def test_a_hypercorn_without_an_overridden_method_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
