@@ -48,6 +48,7 @@ class Circumstances:
     observed: Observed
     here: str
     """The id of the connected node."""
+    live_node_ids: frozenset[str]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -241,7 +242,7 @@ def _volume_questions(names: Sequence[str], target: Target, observed: Observed) 
 def _volume_homes(given: Circumstances, names: Sequence[str], target: Target) -> dict[str, str]:
     """Return the node for each volume: that of its service, else its present one if reachable, else the connected one."""
     observed = given.observed
-    live = {row["node_id"] for row in given.session.nodes() if row["live"]}
+    live = given.live_node_ids
     homes = {name: volume.node_id for name, volume in observed.volumes.items() if volume.node_id in live}
     holders = [each for each in target.services if not set(names).isdisjoint(each.spec.named_volumes)]
     kept_nodes = {vm.spec.name: vm.node_id for vm in kept_app_vms(observed, target) if vm.node_id}

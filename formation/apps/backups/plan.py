@@ -184,7 +184,8 @@ def plan_restore(
     _await_update(session)
 
     search = _find_backup(session, options, key)
-    given = Circumstances(session=session, options=options, key=key, observed=session.observe(), here=search.here)
+    observed, live = session.observe(), session.live_node_ids()
+    given = Circumstances(session=session, options=options, key=key, observed=observed, here=search.here, live_node_ids=live)
     changes = plan_volumes(given, search.choice) if options.is_partial else plan_whole_app(given, search.choice)
     _check_backup(changes, options, key)
     start = _choose_start(given, search, changes)
@@ -230,13 +231,12 @@ def _plan_saved_access(given: Circumstances, settings: SavedSettings | None, cha
 
 def _has_live_node(given: Circumstances) -> bool:
     """Whether the app can stay where it has its permissions."""
-    live = {row["node_id"] for row in given.session.nodes() if row["live"]}
-    return any(vm.node_id in live for vm in given.observed.members())
+    return any(vm.node_id in given.live_node_ids for vm in given.observed.members())
 
 
 def _objection(given: Circumstances, choice: Choice, changes: Changes) -> ConflictError | None:
     """Data on a lost machine is gone anyway."""
-    live = {row["node_id"] for row in given.session.nodes() if row["live"]}
+    live = given.live_node_ids
     replaced = {name for name, volume in given.observed.volumes.items() if name in changes.homes and volume.node_id in live}
     if not (choice.losses and replaced):
         return None

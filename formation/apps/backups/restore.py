@@ -279,7 +279,7 @@ class Restore:
         if running is None or running[1].identity != self._identity():
             return None
         workflow, request = running
-        live = {row["node_id"] for row in self._session.nodes() if row["live"]}
+        live = self._session.live_node_ids()
         if not live.issuperset(volume.node_id for volume in request.replacement.volumes):
             # That one waits for a lost machine, and this one can use another.
             return None

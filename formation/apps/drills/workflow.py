@@ -125,7 +125,7 @@ class _Drills:
     def _collision_pause_ms(self) -> int:
         """Return how long to wait for the drill of another node, or 0. All targets use the same name for an app's clone."""
         drills = [each for each in list_workflows(self._session.api, self._session.owner) if each.kind == KIND]
-        others = {row["node_id"] for row in self._session.nodes() if row["live"]} - {self._workflow.runner}
+        others = self._session.live_node_ids() - {self._workflow.runner}
         if not any(each.key and each.runner in others for each in drills):
             return 0
         return COLLISION_PAUSE_MS * sum(each.name <= self._workflow.name for each in drills)

@@ -149,6 +149,10 @@ class AppSession(Account):
         """Return the API's records of the nodes."""
         return self.api.fetch(LIST_NODES)
 
+    def live_node_ids(self) -> frozenset[str]:
+        """Return the ids of the nodes that are reachable now."""
+        return frozenset(row["node_id"] for row in self.nodes() if row["live"])
+
 
 def _vm_of(row: ShownVm) -> ObservedVm:
     record = msgspec.convert({key: value for key, value in row.items() if key in VmRecord.__struct_fields__}, VmRecord)

@@ -33,16 +33,17 @@ def restore_with_settings(session: AppSession, restore: Restore, report: Reporte
     """Run a restore, and return the number of its release. A setting that fails is only a warning."""
     plan, saved = restore.plan, restore.plan.settings
     if saved is None:
-        _warn_of_failure(report, "its permissions", lambda: apply_access(session, plan.saved_access, report))
+        warn_of_failure(report, "its permissions", lambda: apply_access(session, plan.saved_access, report))
         return restore.run(on_running)
-    _warn_of_failure(report, "its names and networks", lambda: restore_names(session, plan.found.backup, saved))
-    _warn_of_failure(report, "its permissions", lambda: _restore_access(session, plan.saved_access, saved, report))
+    warn_of_failure(report, "its names and networks", lambda: restore_names(session, plan.found.backup, saved))
+    warn_of_failure(report, "its permissions", lambda: _restore_access(session, plan.saved_access, saved, report))
     number = restore.run(on_running)
-    _warn_of_failure(report, "its unattended updates", lambda: restore_updates(session, saved, report))
+    warn_of_failure(report, "its unattended updates", lambda: restore_updates(session, saved, report))
     return number
 
 
-def _warn_of_failure(report: Reporter, what: str, step: Callable[[], object]) -> None:
+def warn_of_failure(report: Reporter, what: str, step: Callable[[], object]) -> None:
+    """Restore something that the app can run without. `what` is a plural noun."""
     try:
         step()
     except FormationError as exc:

@@ -121,7 +121,7 @@ class HomeRecovery:
         """Whether a reachable machine has one of an app's volumes, or a point of one."""
         session = self._session(name)
         observed = session.observe()
-        live = {row["node_id"] for row in session.nodes() if row["live"]}
+        live = session.live_node_ids()
         points = ClusterPoints(session, observed, self._key)
         names = volumes_of(observed.released_services) & observed.volumes.keys()
         return any(observed.volumes[each].node_id in live or points.sizes_bytes(each) for each in names)

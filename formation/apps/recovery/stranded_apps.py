@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from formation.api.vms import ShownVm
 from formation.apps.access.plan import AccessPlan, apply_access, needs_on_host, plan_access
 from formation.apps.backups.catalog import CLUSTER, Found, Source
 from formation.apps.backups.plan import RestorePlan, plan_restore
@@ -20,7 +21,7 @@ from formation.apps.engine.progress import Reporter
 from formation.apps.engine.session import AppSession
 from formation.apps.engine.waiting import ServiceError
 from formation.apps.project.storage import present_project
-from formation.apps.recovery.app_settings import restore_with_settings
+from formation.apps.recovery.app_settings import restore_with_settings, warn_of_failure
 from formation.apps.recovery.order import Outline, attempt_each, in_working_order, outline_of
 from formation.apps.recovery.outcome import is_left_stopped
 from formation.client.keystore import Signer
@@ -49,14 +50,6 @@ class AppRecovery(StrandedRecovery):
         self.damage: dict[str, str] = {}
         """What is wrong with the backup of each app that was restored from its older copy instead."""
 
-    def plan(self, *, needs_quorum: bool = True) -> list[Stranded]:
-        """See the base class. An app's permissions on the host were lost with its machine, so this one is asked for them."""
-        items = super().plan(needs_quorum=needs_quorum)
-        # The plan of a restore has them already.
-        apps = {item.app for item in items if not item.problem} - {"", *self._plans}
-        self._host_access = {app: self._plan_host_access(app) for app in sorted(apps)}
-        return items
-
     def consequences(self) -> list[str]:
         """Return what the owner must confirm about the host folders and permissions of the planned apps."""
         questions = {app: (*plan.folders.questions, *_access_questions(plan)) for app, plan in self._plans.items()}
@@ -66,7 +59,7 @@ class AppRecovery(StrandedRecovery):
     def apply(self, plan: Sequence[Stranded]) -> list[Stranded]:
         """Restore the apps last. That waits for their services, which may need what the rest has."""
         others = [item for item in plan if item.problem or item.app not in self._plans]
-        for app in sorted({item.app for item in others} & self._host_access.keys()):
+        for app in sorted({item.app for item in others if not item.problem} & self._host_access.keys()):
             self._allow_on_host(app)
         results = {item.id: item for item in super().apply(others)}
         errors = self._restore_all()
@@ -93,6 +86,7 @@ class AppRecovery(StrandedRecovery):
         return before
 
     def _plan_host_access(self, app: str) -> AccessPlan:
+        """An app's permissions on the host were lost with its machine, so this one is asked for them."""
         session = self._session(app)
         observed = session.observe()
         needs = needs_on_host([vm.spec for vm in observed.vms.values() if vm.spec.app_name == app])
@@ -100,16 +94,17 @@ class AppRecovery(StrandedRecovery):
 
     def _allow_on_host(self, app: str) -> None:
         report = self.report.about(app)
-        try:
-            apply_access(self._session(app), self._host_access[app], report)
-        except FormationError as exc:
-            report("warning", "", f"it is not allowed on the host: {exc.message} ({exc.hint})")
+        session, access = self._session(app), self._host_access[app]
+        warn_of_failure(report, "its permissions on the host", lambda: apply_access(session, access, report))
 
     def _with_copy(self, item: Stranded) -> Stranded:
         lost, members = self._stranded(), [vm for vm in self._vms() if item.app and app_of(vm) == item.app]
         shares = (share for vm in members if vm["vm_id"] in lost for share in vm["spec"]["shares"])
         if not any(is_folder_name(share["name"]) for share in shares):
-            return super()._with_copy(item)
+            planned = super()._with_copy(item)
+            if item.app not in self._host_access and any(map(_is_on_host, members)):
+                self._host_access[item.app] = self._plan_host_access(item.app)
+            return planned
         hint = f"to use this node's folders instead: formation app restore {item.app} --at 0s"
         if any(vm["spec"]["volumes"] and vm["vm_id"] not in lost for vm in members):
             raise ConflictError(
@@ -177,6 +172,10 @@ class AppRecovery(StrandedRecovery):
 
     def _session(self, app: str) -> AppSession:
         return AppSession(self._api, lambda: self._signer, app)
+
+
+def _is_on_host(vm: ShownVm) -> bool:
+    return "on_host" in (vm["spec"].get("guest") or {})
 
 
 def _access_questions(plan: RestorePlan) -> tuple[str, ...]:

@@ -71,7 +71,7 @@ class LiveApp:
     def homes(self) -> dict[str, str]:
         """Return the node of each of the app's volumes, unless it is unreachable."""
         observed = self._observe()
-        live = {row["node_id"] for row in self.turn.session.nodes() if row["live"]}
+        live = self.turn.session.live_node_ids()
         homes: dict[str, str] = {}
         for spec in _holders(observed):
             homes |= {name: observed.home_of(name) for name in spec.named_volumes}
@@ -206,7 +206,7 @@ class LiveApp:
         """Return the backup's volumes, each on the node of its VM, or of its present data, or else of a copy."""
         session, observed, volumes = self.turn.session, self._observe(), []
         live, saved = (
-            {row["node_id"] for row in session.nodes() if row["live"]},
+            session.live_node_ids(),
             self.journal.load("volumes", list[RestoredVolume]),
         )
         assert saved is not None

@@ -10,6 +10,7 @@ from formation.apps.engine.arrival import DamagedDataError
 from formation.apps.engine.waiting import ServiceError
 from formation.apps.recovery.order import Outline
 from formation.apps.recovery.stranded_apps import AppRecovery
+from formation.client.stranded import StrandedRecovery
 from formation.core.errors import DecodeError, UnavailableError
 
 FOLDER = {"name": "folder-" + "a" * 24}
@@ -53,9 +54,6 @@ class Home(AppRecovery):
             saved_access=AccessPlan(),
         )
 
-    def _plan_host_access(self, app):
-        return AccessPlan()
-
     def _outline(self, app):
         """No app names those that it needs."""
         return Outline(names=frozenset({app}), words=frozenset())
@@ -95,3 +93,21 @@ def test_the_copy_replaces_a_damaged_backup(error):
 )
 def test_the_copy_is_not_used_while_a_backup_may_still_arrive_or_if_it_needs_a_further_permission(error, questions):
     assert Home({"wiki": []}, backup_error=error, copy_questions=questions).outcomes() == {("wiki", "failed")}
+
+
+def test_only_apps_on_the_host_are_asked_for_it_and_one_that_fails_stops_no_other(monkeypatch):
+    class MixedHome(Home):
+        def _vms(self):
+            vms = super()._vms()
+            for vm in vms:
+                vm["spec"] |= {"shares": [], "guest": {} if vm["vm_id"].startswith("wiki") else {"on_host": {}}}
+            return vms
+
+        def _plan_host_access(self, app):
+            if app != "films":
+                raise UnavailableError("the node does not respond")
+            return AccessPlan()
+
+    monkeypatch.setattr(StrandedRecovery, "_with_copy", lambda _, item: item)
+    problems = {(item.app, item.problem) for item in MixedHome({"camera": (), "films": (), "wiki": ()}).plan()}
+    assert problems == {("camera", "the node does not respond"), ("films", ""), ("wiki", "")}
