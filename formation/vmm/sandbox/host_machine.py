@@ -23,7 +23,7 @@ if TYPE_CHECKING:  # Importing `typing` is too slow.
 HELPERS_FILE = "node/helpers"
 """Has the pid of the storage daemon, and that of the process whose network namespace has slirp4netns's tap."""
 _STORAGE_LIBRARY, _CRUN_LIBRARY = "node/storage.so", "node/crun.so"
-LIBRARIES = {_STORAGE_LIBRARY: "wait_for_space.c", _CRUN_LIBRARY: "keep_memlock.c"}
+LIBRARIES = {_STORAGE_LIBRARY: "storage_preload.c", _CRUN_LIBRARY: "keep_memlock.c"}
 """The source of each file that the driver must compile."""
 # Writing out a killed app's data takes less, unless the host's disk is full or hangs. The node waits for 15 s.
 UNMOUNT_S_MAX = 10.0

@@ -1,8 +1,4 @@
-/* Preloaded into qemu-storage-daemon: a write to a disk's file waits while the host's disk is full.
- *
- * QEMU pauses a guest then. An export would pass the error on, and the app's file system would lose the data.
- * The library is linked without a C library, and uses that of its program.
- */
+/* Preloaded into qemu-storage-daemon. The library is linked without a C library, and uses that of its program. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <stdio.h>
@@ -15,6 +11,13 @@ enum { RETRY_US = 500 * 1000, PATH_SIZE_MAX = 4096 };
 long syscall(long number, ...);
 long readlink(const char *path, char *text, size_t size);
 int usleep(unsigned duration_us);
+/* Only glibc has this. */
+__attribute__((weak)) int malloc_trim(size_t kept_size);
+
+/* ---- a write to a disk's file waits while the host's disk is full
+ *
+ * QEMU pauses a guest then. An export would pass the error on, and the app's file system would lose the data.
+ */
 
 /* A capture's scratch file may be what has filled the disk. Its failure only ends that capture. */
 static int is_disk(int fd) {
@@ -42,3 +45,13 @@ long pwritev64v2(int fd, const void *parts, int count, long offset, int flags) {
 }
 
 int fallocate64(int fd, int mode, long offset, long size) { return with_space(SYS_fallocate, fd, mode, offset, size, 0); }
+
+/* ---- an idle daemon keeps no free memory
+ *
+ * A capture leaves megabytes of freed buffers in the heap. The daemon closes descriptors rarely, and always at the end of one.
+ */
+
+int close(int fd) {
+    if (malloc_trim) malloc_trim(0);
+    return syscall(SYS_close, fd);
+}
