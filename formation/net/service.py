@@ -19,7 +19,7 @@ import random
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Set
 from functools import partial
-from ipaddress import IPv4Address, IPv6Address, IPv6Network
+from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Network
 from itertools import chain
 from pathlib import Path
 
@@ -31,7 +31,7 @@ from formation.core.config import DETECTED_ADDRESSES
 from formation.core.errors import FormationError, HostError
 from formation.core.files.atomic_write import holds, replace_durably
 from formation.core.files.formats import encode_file, read_list
-from formation.core.linux.host_addresses import has_address
+from formation.core.linux.host_addresses import has_address, host_addresses
 from formation.core.linux.private_ranges import own_addresses
 from formation.core.spec import PortMap
 from formation.net.access import AllowedAccess
@@ -580,6 +580,7 @@ class NetService:
             mesh_ipv6=self._mesh_ipv6,
             source=source if source is not None and not source.is_loopback else None,
             own=tuple(map(IPv4Address, own_addresses())) if has_udp else (),
+            lans=_lans() if has_udp else (),
             allowed=self._reach,
         )
 
@@ -593,3 +594,8 @@ class NetService:
             self._leases = leases if holds(self._path, data) else self._leases
             raise HostError(f"cannot write {self._path.name}: {exc.strerror}", hint="check that the disk is not full") from exc
         self._leases = leases
+
+
+def _lans() -> tuple[IPv4Interface, ...]:
+    shared = (each.interface for each in host_addresses() if each.has_multicast)
+    return tuple(each for each in shared if isinstance(each, IPv4Interface))

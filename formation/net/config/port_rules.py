@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from hashlib import blake2b
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Network
 
 from formation.core.linux.private_ranges import PRIVATE_NETWORKS
 from formation.core.spec import PortMap
@@ -87,6 +87,8 @@ class Publication:
     """The source address of datagrams that a guest sends from a published port on its own; None blocks them."""
     own: tuple[IPv4Address, ...] = ()
     """The host's addresses, which those datagrams must not reach."""
+    lans: tuple[IPv4Interface, ...] = ()
+    """The host's address in each subnet whose broadcasts reach the published UDP ports, as in Docker."""
     allowed: tuple[EgressTarget, ...] = ()
     """The operator's exceptions to the egress policy."""
 
@@ -121,11 +123,12 @@ def write_host_rules(wanted: Publication, *, table: str, link: str, has_nat: boo
     translated = "ct status & (snat | dnat) != 0 accept" if has_nat or has_udp else ""
     kept = _set(f"{address} . {client_port} . {port}" for address, client_port, port in sorted(exempt))
 
-    def divert(family: str, address: IPv4Address | IPv6Address, skips: Iterable[str], next_hop: str) -> str:
+    def divert(family: str, address: IPv4Address | IPv6Address, skips: Iterable[str], next_hop: str, others: str = "") -> str:
         return f"""
   chain divert {{
     type filter hook input priority {_AFTER_FIREWALL}
     meta pkttype host {"" if address.is_unspecified else f"{family} daddr {address}"} meta l4proto . th dport {ports} goto guest
+    {others}
   }}
   chain guest {{
     {"; ".join(filter(None, skips))}
@@ -143,8 +146,14 @@ def write_host_rules(wanted: Publication, *, table: str, link: str, has_nat: boo
         translated,
         f"ip saddr . tcp sport . tcp dport {kept} accept" if exempt else "",
     )
+    broadcasts = f"meta pkttype broadcast meta l4proto . th dport {ports} goto broadcast" if wanted.ipv4.is_unspecified else ""
+    readdressed = "; ".join(f"meta l4proto udp ip saddr {lan.network} ip daddr set {lan.ip} goto guest" for lan in wanted.lans)
     rules = f"""{clear_host_rules(table)}
-table ip {table} {{{divert("ip", wanted.ipv4, skips, str(GATEWAY_IPV4))}
+table ip {table} {{{divert("ip", wanted.ipv4, skips, str(GATEWAY_IPV4), broadcasts)}
+  # A reply comes from the destination of its request, which must therefore be the host.
+  chain broadcast {{
+    {readdressed}
+  }}
   chain to_guest {{
     type filter hook postrouting priority raw
     oifname != "{link}" accept

@@ -26,8 +26,8 @@ from formation.core.model.workload.host.lan import (
     LoopbackPort,
 )
 
-# DHCP, NetBIOS, Jellyfin, UniFi, Syncthing and Plex. Docker passes broadcasts to a published port, but no multicast.
-_DISCOVERY_PORTS = (67, 137, 7359, 10001, 21027, 32410, 32412, 32413, 32414)
+# A published port gets broadcasts, as in Docker, but not those of a device without an address.
+_DHCP_PORT = 67
 
 
 def requires_lan(draft: Draft) -> bool:
@@ -79,8 +79,8 @@ def _can_join(draft: Draft) -> bool:
 def _suggest_address(draft: Draft) -> None:
     """An address would also open the ports that the file keeps behind a proxy, so it is not requested."""
     published = (port.guest_port for port in draft.fields.get("publish", ()) if port.transport == "udp")
-    if port := next((each for each in published if each in _DISCOVERY_PORTS), 0):
-        message = f"port {port}/udp receives no broadcasts, so devices do not find the service by themselves"
+    if _DHCP_PORT in published:
+        message = f"port {_DHCP_PORT}/udp serves only DHCP relays, so devices on the LAN get no address from it"
         hint = f"if they must, set {EXTENSION}.lan_address to dhcp or an address, which opens all of its ports to the LAN"
         draft.warn(draft.at("ports"), message, hint, is_limitation=True)
 

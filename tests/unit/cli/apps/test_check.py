@@ -85,7 +85,7 @@ def test_check_says_why_it_chose_the_host(key: str, reason: str, status_in_vm: i
 
 
 def test_limitation_that_the_host_has_too_leaves_the_app_in_a_vm(capsys: pytest.CaptureFixture[str]) -> None:
-    assert check("services:\n  web: {image: app, ports: ['7359:7359/udp']}\n", "--json") == 0
+    assert check("services:\n  web: {image: app, ports: ['67:67/udp']}\n", "--json") == 0
     result = json.loads(capsys.readouterr().out)
     assert (result["is_on_host"], [each["is_limitation"] for each in result["warnings"]]) == (False, [True])
 

@@ -79,8 +79,9 @@ def test_mistakes_are_named(tmp_path: Path, keys: str, rest: str, message: str) 
     assert message in text_of(errors(tmp_path, one(keys, rest)))
 
 
-def test_a_published_discovery_port_suggests_an_address(tmp_path: Path) -> None:
-    app = load(tmp_path, one("ports: ['7359:7359/udp']"))
+def test_a_published_dhcp_port_suggests_an_address(tmp_path: Path) -> None:
+    assert not load(tmp_path, one("ports: ['7359:7359/udp']")).warnings
+    app = load(tmp_path, one("ports: ['67:67/udp']"))
     assert "lan_address" in text_of(app.warnings)
     assert not app.access
-    assert not load(tmp_path, one("ports: ['7359:7359/udp'], x-formation: {lan_address: dhcp}")).warnings
+    assert not load(tmp_path, one("ports: ['67:67/udp'], x-formation: {lan_address: dhcp}")).warnings

@@ -17,10 +17,11 @@ from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from ipaddress import IPv4Address, IPv4Network, IPv6Address
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address
 from pathlib import Path
 
 import pytest
+import trio
 
 from formation.core.spec import PortMap
 from formation.net.config.acl import Networks
@@ -95,6 +96,7 @@ EVERYWHERE = Publication(
     mesh_ipv6=(vm_prefix(NETWORK), node_prefix(NETWORK)),
     source=IPv4Address(HOST4),
     own=(IPv4Address(HOST4),),
+    lans=(IPv4Interface("198.51.100.1/24"), IPv4Interface(f"{HOST4}/24")),
 )
 
 
@@ -369,6 +371,24 @@ async def test_a_guest_sends_only_replies_and_datagrams_that_the_egress_policy_a
             if passes:
                 server.sendto(b"back", (HOST4, UDP.host_port))
                 assert client.recvfrom(9) == (b"back", (target, port))
+
+
+@pytest.mark.parametrize("target", ["203.0.113.255", "255.255.255.255"])
+async def test_a_broadcast_reaches_a_udp_port_and_is_answered_from_the_hosts_address(lab: Lab, target: str) -> None:
+    with (
+        bound(lab.guests["a"], socket.SOCK_DGRAM, "0.0.0.0", UDP.guest_port) as server,
+        bound(lab.client, socket.SOCK_DGRAM, CLIENT4) as client,
+    ):
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+        assert lab.publish(replace(EVERYWHERE, ipv4=IPv4Address(HOST4))) == ""
+        client.sendto(b"not for a port that is bound to one address", (target, UDP.host_port))
+        await trio.sleep(SILENCE_S)
+        assert lab.publish(EVERYWHERE) == ""
+        client.sendto(b"who is there?", (target, UDP.host_port))
+        assert server.recvfrom(100) == (b"who is there?", client.getsockname())
+        server.sendto(b"a guest", client.getsockname())
+        assert client.recvfrom(100) == (b"a guest", (HOST4, UDP.host_port))
+    assert lab.host_errors() == {}
 
 
 async def test_traffic_between_vms_is_not_tracked(lab: Lab) -> None:
