@@ -51,7 +51,7 @@ def copy_files(
     if from_service:
         if target == "-" and sys.stdout.isatty():
             raise UsageError("an archive cannot be written to a terminal", hint="redirect it: >FILE.tar")
-        with opened_guest(cli, project.vm(from_service, index)) as guest:
+        with opened_guest(cli, project.vm(from_service, index), paths=[from_path]) as guest:
             if target == "-":
                 archive_out(guest, from_path, sys.stdout.buffer, rules)
             else:
@@ -65,7 +65,7 @@ def copy_files(
             stream = stack.enter_context(tempfile.TemporaryFile())
             shutil.copyfileobj(sys.stdin.buffer, stream)
         for vm in vms:
-            with opened_guest(cli, vm) as guest:
+            with opened_guest(cli, vm, paths=[to_path]) as guest:
                 own = replace(rules, owner=service_owner(guest)) if archive else rules
                 if stream is None:
                     copy_in(guest, [from_path], to_path, own)

@@ -114,15 +114,16 @@ def copy_files(
     here = [source for source in sources if not isinstance(source, GuestPath)]
     started_s, size_bytes, rules = time.monotonic(), 0, CopyRules(follows_link=follow_link)
     if sources and isinstance(target, GuestPath) and len(here) == len(sources):
-        with opened_guest(cli, find_guest(cli, target.vm), user=user) as guest:
+        with opened_guest(cli, find_guest(cli, target.vm), user=user, paths=[target.path]) as guest:
             size_bytes = copy_in(guest, places[:-1], target.path, rules)
     elif sources and not isinstance(target, GuestPath) and not here:
         if len(sources) > 1 and not target.is_dir():
             # Each source would replace the one before it.
             raise NotFoundError(f"directory {target} does not exist", hint=f"mkdir -p {target}")
-        for name, paths in groupby((each for each in sources if isinstance(each, GuestPath)), lambda each: each.vm):
-            with opened_guest(cli, find_vm(cli, name), user=user) as guest:
-                size_bytes += sum(copy_out(guest, each.path, places[-1], rules) for each in paths)
+        for name, of_vm in groupby((each for each in sources if isinstance(each, GuestPath)), lambda each: each.vm):
+            paths = [each.path for each in of_vm]
+            with opened_guest(cli, find_vm(cli, name), user=user, paths=paths) as guest:
+                size_bytes += sum(copy_out(guest, path, places[-1], rules) for path in paths)
     else:
         raise UsageError(
             "either the sources or the target must be in a guest, but not both", hint="formation vm cp site web:/www"

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import posixpath
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.guest.exec import run_in_guest
 from formation.client.vms.condition import label_of
 from formation.client.vms.guest import Guest
+from formation.core.model.guest_path import is_at_or_below
 from formation.core.own_names import own_name
 
 
@@ -40,8 +42,8 @@ def running_guest(cli: Cli, vm_id: str, *, user: str = "") -> Guest:
 
 
 @contextmanager
-def opened_guest(cli: Cli, vm: ShownVm, *, user: str = "") -> Iterator[Guest]:
-    """Yield a VM's guest. One that is not running is booted without its service, and stopped afterwards."""
+def opened_guest(cli: Cli, vm: ShownVm, *, user: str = "", paths: Collection[str] = ()) -> Iterator[Guest]:
+    """Yield a VM's guest, to work on `paths`. One that is not running is booted without its service, and stopped again."""
     vm_id, started_s = vm["vm_id"], time.monotonic()
     with ExitStack() as stack:
         if vm["phase"] not in ("running", "paused") or vm["spec"].get("job") or vm["spec"].get("desired") == "stopped":
@@ -58,4 +60,11 @@ def opened_guest(cli: Cli, vm: ShownVm, *, user: str = "") -> Iterator[Guest]:
                         is_in_use=partial(has_one_off, running_guest(cli, vm_id)),
                     )
                 )
-        yield running_guest(cli, vm_id, user=user)
+        yield replace(running_guest(cli, vm_id, user=user), is_confined=any(_has_system_path(vm, path) for path in paths))
+
+
+def _has_system_path(vm: ShownVm, path: str) -> bool:
+    """Whether a path is in or above one of the host's. Only the container has those, because its runtime is root there."""
+    mounts = (vm["spec"].get("guest") or {}).get("on_host", {}).get("mounts", ())
+    path = posixpath.normpath("/" + path.lstrip("/"))
+    return any(is_at_or_below(path, each["path"]) or is_at_or_below(each["path"], path) for each in mounts)

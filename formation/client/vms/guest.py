@@ -28,6 +28,8 @@ class Guest:
     """Tells the user what was left out."""
     user: str = ""
     """Who runs the tools; empty: root."""
+    is_confined: bool = False
+    """Whether the tools run in the service's container, with only its rights, and not in the runtime around that."""
 
     def run(self, *arguments: str) -> bytes | None:
         """Run a busybox tool, and return its output, or None if it fails."""
@@ -93,7 +95,9 @@ class Guest:
             raise HostError(f"the guest sent an invalid archive: {invalid}", hint="check whether the guest is out of memory")
 
     def _start(self, *arguments: str) -> AbstractContextManager[GuestSession]:
-        return self.connect(Program(arguments=(BUSYBOX, *arguments), user=self.user))
+        # The agent knows its own tools by their exact path.
+        program = f"/{BUSYBOX}" if self.is_confined else BUSYBOX
+        return self.connect(Program(arguments=(program, *arguments), user=self.user))
 
 
 class _Writer(io.RawIOBase):

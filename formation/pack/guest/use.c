@@ -96,7 +96,7 @@ int print_use(void) {
         int left = wants_listeners ? 0 : PROCESS_COUNT_MAX;
         DIR *folder = opendir("/proc");
         for (struct dirent *entry; folder && left && (entry = readdir(folder));) {
-            if (atoi(entry->d_name) <= 0 || !is_own_process(atoi(entry->d_name))) continue;
+            if (atoi(entry->d_name) <= 0 || !is_own_container_process(atoi(entry->d_name))) continue;
             print_process(entry->d_name);
             left--;
         }

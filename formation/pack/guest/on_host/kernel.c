@@ -24,14 +24,23 @@ bool is_on_host(void) { return !access(RUNTIME "/formation/vm/on_host", F_OK); }
 
 bool is_in_host_network(void) { return !access(in_home("container/host_network"), F_OK); }
 
-bool is_own_process(pid_t pid) {
-    if (!is_on_host()) return true;
+static bool is_in_cgroup(pid_t pid, const char *prefix) {
     char *path = formatted("/proc/%d/cgroup", pid), *groups = read_file(path, "", &(size_t){0});
-    /* The path of a cgroup outside the reader's namespace begins with `..`. */
-    bool is_own = groups && !strstr(groups, "0::/..");
+    /* The line of cgroup v2 is the last. The path of a cgroup outside the reader's namespace begins with `..`. */
+    const char *line = groups ? strstr(groups, "0::/") : NULL;
+    bool is_inside = line && strncmp(line, "0::/..", strlen("0::/..")) && !strncmp(line + strlen("0::"), prefix, strlen(prefix));
     free(path);
     free(groups);
-    return is_own;
+    return is_inside;
+}
+
+bool is_own_process(pid_t pid) { return !is_on_host() || is_in_cgroup(pid, "/"); }
+
+bool is_own_container_process(pid_t pid) {
+    static const char *prefix;
+    if (!is_on_host() || !is_sub_guest()) return is_own_process(pid);
+    if (!prefix) prefix = formatted("/containers/%s/", strtok(read_file(home, "/vm/id", &(size_t){0}), "\n"));
+    return is_in_cgroup(pid, prefix);
 }
 
 bool note_boot_time(const char *path) {

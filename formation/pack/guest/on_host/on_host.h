@@ -27,6 +27,8 @@ bool is_on_host(void);
 bool is_in_host_network(void);
 /* Whether a process in /proc belongs to the app. */
 bool is_own_process(pid_t pid);
+/* The same, but a sub-guest on the host counts only those of its own container. */
+bool is_own_container_process(pid_t pid);
 /* On the host, store the app's own start in the form of /proc/stat, which has that of the host. */
 bool note_boot_time(const char *path);
 /* Mount /proc. On the host, only the settings of the caller's own namespaces can be changed there. */

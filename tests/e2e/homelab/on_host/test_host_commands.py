@@ -1,6 +1,7 @@
-"""What Docker does, and an app on the host does not do yet."""
+"""Commands on services that use their host's processes, paths and disks."""
 
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -8,10 +9,6 @@ from tests.e2e.homelab.images import BUSYBOX
 from tests.e2e.homelab.lan import MARKS, home_lan
 
 pytestmark = [pytest.mark.deep("host"), *MARKS]
-
-
-def defect(reason):
-    return pytest.mark.xfail(strict=True, raises=AssertionError, reason=reason)
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +21,7 @@ def home():
         lan.stack.callback(subprocess.run, ("umount", "--quiet", "--lazy", place), check=False)
         compose = f"""
             services:
-              monitor: {{image: box, pid: host, volumes: ["/proc:/host/proc:ro"]}}
+              monitor: {{image: box, pid: host, volumes: ["/proc:/host/proc:ro", "/etc:/host/etc:ro"]}}
               other: {{image: box, command: [httpd, -f], init: true}}
               player: {{image: box, volumes: ["{place}:/media"]}}
         """
@@ -33,19 +30,25 @@ def home():
         yield attic, project, image
 
 
-@defect("the agent tells only the app's processes from the host's")
 def test_top_lists_only_the_processes_of_a_service_that_sees_the_hosts(home):
     attic, project, _ = home
-    assert "httpd" not in attic.formation("compose", "top", "monitor", cwd=project).stdout
+    listed = attic.formation("compose", "top", "monitor", cwd=project).stdout
+    assert ("sleep" in listed, "httpd" in listed) == (True, False)
+    assert "httpd" in attic.formation("compose", "top", "other", cwd=project).stdout
 
 
-@defect("a system path is mounted only in the service's own mount namespace")
-def test_a_file_can_be_copied_from_a_system_path(home, tmp_path):
+@pytest.mark.parametrize("is_running", [True, False])
+def test_a_file_can_be_copied_from_a_system_path_but_not_into_one(home, tmp_path, is_running):
     attic, project, _ = home
-    attic.formation("compose", "cp", "monitor:/host/proc/version", tmp_path, cwd=project)
+    attic.formation("compose", "start" if is_running else "stop", "monitor", cwd=project)
+    attic.formation("compose", "cp", "monitor:/host/etc/passwd", tmp_path / "first", cwd=project)
+    attic.formation("vm", "cp", "mixed-monitor:/host/etc/passwd", tmp_path / "second")
+    assert (tmp_path / "first").read_text() == (tmp_path / "second").read_text() == Path("/etc/passwd").read_text()
+    refusal = attic.formation("compose", "cp", tmp_path / "first", "monitor:/host/etc/", cwd=project, status=1).stderr
+    assert "Read-only file system" in refusal
 
 
-@defect("the app's runtime keeps a host folder mounted for as long as it runs")
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="the app's runtime keeps a host folder mounted while it runs")
 def test_a_stopped_service_lets_the_disk_of_its_host_folder_go(home):
     attic, project, image = home
     attic.formation("compose", "stop", "player", cwd=project)
