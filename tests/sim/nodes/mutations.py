@@ -3,6 +3,8 @@
 import math
 from dataclasses import dataclass
 
+from formation.core.spec.architectures import why_cannot_run
+
 
 @dataclass(frozen=True)
 class Mutation:
@@ -18,6 +20,11 @@ class Mutation:
 
 async def _do_nothing(*_):
     pass
+
+
+def _only_the_wrong_one(architectures, labels):
+    """Without any rule, an app would still stay on the node that deploys it, which has its architecture."""
+    return "" if why_cannot_run(architectures, labels) else "has the right architecture"
 
 
 MUTATIONS = {
@@ -44,7 +51,7 @@ MUTATIONS = {
     "any-architecture": Mutation(
         "architecture",
         47,
-        {"vmm.allocator.scoring._lacks_architecture": lambda *_: "", "state.machine.vms.why_cannot_run": lambda *_: ""},
+        {"vmm.allocator.scoring.why_cannot_run": _only_the_wrong_one, "state.machine.vms.why_cannot_run": lambda *_: ""},
     ),
     "never-unknown": Mutation("reports", 3973, {"node.queries.vms.UNKNOWN_AFTER_S": math.inf}),
 }
