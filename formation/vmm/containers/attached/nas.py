@@ -27,7 +27,7 @@ from formation.vmm.containers.app_guest import AppGuest
 from formation.vmm.containers.attached.nas_wire import Obstacle, absent, explain, mount_request, stated_mount_port
 from formation.vmm.containers.attached.portmap import find_mount_port
 from formation.vmm.dependencies import State
-from formation.vmm.hypervisor.interface import Hypervisor
+from formation.vmm.hypervisor.interface import Hypervisor, is_on_host
 from formation.vmm.sandbox.egress import FileServers
 
 log = structlog.get_logger(__name__)
@@ -93,7 +93,9 @@ class NasClient:
             status, output = await self._run("mount", volume.guest_name, mount.subpath, data=request)
         except FormationError as exc:
             return absent(volume, exc.message)
-        return explain(output, mount, options, has_low_ports=self._has_low_ports) if status else None
+        if not status:
+            return None
+        return explain(output, mount, options, has_low_ports=self._has_low_ports, is_on_host=is_on_host(self.process))
 
     async def follow(self) -> None:
         """Keep the reachable servers and the mounts in line with the containers, until the process ends."""

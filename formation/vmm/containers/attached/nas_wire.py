@@ -66,10 +66,15 @@ def mount_request(volume: NasVolume, options: Sequence[str], *, address: str, mo
     return encode_list([kind, address, str(volume.port), "overlay" if is_sealed else "", *options, *own])
 
 
-def explain(output: bytes, mount: NasMount, options: Sequence[str], *, has_low_ports: bool) -> Obstacle:
+def explain(
+    output: bytes, mount: NasMount, options: Sequence[str], *, has_low_ports: bool, is_on_host: bool = False
+) -> Obstacle:
     """Interpret the untrusted output of a command that has failed."""
     volume, found = mount.volume, _FAILURE.fullmatch(output)
     step, number = (found[1].decode(), int(found[2])) if found else ("kernel", 0)
+    if step == "kernel" and is_on_host:
+        module = "cifs" if volume.protocol == "cifs" else "nfs"
+        return _refused(volume, f"the host's kernel has no module {module}; install that, or run formation up --in-vm")
     if step == "kernel":
         return absent(volume, "its app VM has no driver for it; run formation up, or restart that VM")
     if step == "connect":

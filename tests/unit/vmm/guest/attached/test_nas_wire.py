@@ -31,6 +31,11 @@ def test_a_failure_names_its_cause_and_no_secret(output, text, is_refused):
     assert reports_refused_mount(reason) == is_refused
 
 
+def test_a_host_without_the_driver_fails_the_release_and_names_a_vm_as_the_fix():
+    reason = WAITING_PREFIX + explain(b"kernel 19\n", MOUNT, (), has_low_ports=True, is_on_host=True).text
+    assert ("no module nfs" in reason, "--in-vm" in reason, reports_refused_mount(reason)) == (True, True, True)
+
+
 def test_only_the_nodes_own_names_lead_to_its_loopback():
     assert str(server_address("attic", IPv4Address("127.0.1.1"), own_name="Attic")) == "127.0.0.1"
     for address in ("127.0.0.1", 0, "169.254.3.4"):
