@@ -221,7 +221,7 @@ def main() -> None:
         if child == 0:
             os.close(go_fd)
             os.dup2(os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC), 0)
-            _apply_limits()
+            _apply_limits(may_enable_dumps=sandbox is not None and sandbox.may_enable_dumps)
             if sandbox is None or not sandbox.has_huge_pages:
                 # The host would fill the small blocks that a guest returns again, to make huge pages of them.
                 ctypes.CDLL(None).prctl(_PR_SET_THP_DISABLE, 1, 0, 0, 0)
@@ -324,10 +324,10 @@ def _sandbox(options: list[str]) -> "Sandbox":
     return sandbox
 
 
-def _apply_limits() -> None:
+def _apply_limits(*, may_enable_dumps: bool = False) -> None:
     """Set limits and priorities, before switching to a user who may not."""
     # A crash must not write a guest's memory to the disk.
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1] if may_enable_dumps else 0))
     # Each connection of the guest is a socket here, and a shell allows only 1024 open files.
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, OPEN_FILE_COUNT)), hard))

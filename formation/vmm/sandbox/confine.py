@@ -86,6 +86,8 @@ class Sandbox:
         """Whether it may lock all of its memory, which passed-through devices need for DMA."""
         self.has_huge_pages = False
         """Whether it may use transparent huge pages, which suits a guest that returns no free memory."""
+        self.may_enable_dumps = False
+        """Whether it may raise its limit for core dumps."""
         self.memory_node = -1
         """NUMA node to bind all memory to; -1 for none."""
         self.low_ports = False

@@ -60,6 +60,7 @@ class HostSandbox(Sandbox):
         """A command that does nothing, and takes the place of a hypervisor for the `uplink`."""
         self.app_limit: list[str] = []
         self.shares_pids = False
+        self.may_enable_dumps = True
 
     def arguments(self) -> list[str]:
         """See `Sandbox`. The guard recognises the first one."""

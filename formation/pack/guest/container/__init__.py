@@ -38,7 +38,7 @@ Its upper layers are in `containers/ID` on the app VM's root disk, with the layo
 from __future__ import annotations
 
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 import msgspec
@@ -110,7 +110,18 @@ def _on_host(config: VmGuestConfig, image: ImageManifest, host: HostView) -> VmG
         for kind in ("post_start", "pre_stop")
     }
     options = msgspec.structs.replace(options, groups=(*options.groups, *host.groups))
+    if options.ulimits:
+        options = msgspec.structs.replace(options, ulimits=tuple(_lowered(each, host.hard_limits) for each in options.ulimits))
     return replace(config, is_on_host=True, options=options, env={**config.env, **env}, **hooks)  # type: ignore[arg-type]
+
+
+def _lowered(limit: tuple[str, int, int], ceilings: Mapping[str, int]) -> tuple[str, int, int]:
+    """Return a resource limit that the node can grant. A negative value is unlimited."""
+    name, *values = limit
+    if (ceiling := ceilings.get(name)) is None:
+        return limit
+    soft, hard = (ceiling if value < 0 else min(value, ceiling) for value in values)
+    return name, soft, hard
 
 
 def _host_network_entries(host: HostView, options: GuestOptions) -> Iterator[CpioEntry]:
