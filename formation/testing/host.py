@@ -25,7 +25,7 @@ from formation.vmm.guest.exit_reason import POWERED_OFF, ServiceExit
 from formation.vmm.guest.streams import Changes
 from formation.vmm.guest.timestamps import timed_lines
 from formation.vmm.host.numa import CpuShare
-from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskSpace, Feature, HostUsage, Size, Volume, layer_serial_of
+from formation.vmm.hypervisor.hardware import ROOT_DISK, DiskSpace, Feature, HostUsage, Share, Size, Volume, layer_serial_of
 from formation.vmm.hypervisor.interface import (
     ACPI_STOP_DEADLINE_S,
     AGENT_STOP_DEADLINE_S,
@@ -255,6 +255,10 @@ class FakeVm:
         await self._check()
         assert self.request.on_host is not None
         self.host_paths[name] = path
+
+    async def follow_shares(self, shares: Sequence[Share]) -> list[Share]:
+        """See `BootedVm`. A fake guest reads its folders by their paths, so none is ever stale."""
+        return []
 
     async def use(self) -> HostUsage:
         """See `BootedVm`."""

@@ -192,6 +192,8 @@ class RuntimeState:
     notices: dict[Notice, str] = field(default_factory=dict)
     dependency_wait: str = ""
     """What the next boot is waiting for, as a status reason; empty: nothing."""
+    refreshed_for: tuple[int, int] | None = None
+    """The generation and revision for which a container has restarted its app VM. No file system can cause a loop."""
     claim_needs: Resources | None = None
     """Resources reserved for a claim whose outcome the state does not show yet."""
     granted: Resources | None = None

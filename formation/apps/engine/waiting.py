@@ -25,7 +25,7 @@ from formation.compose.graph import reachable
 from formation.core.errors import FormationError
 from formation.core.model.copies import RESTORING
 from formation.core.model.process import stop_timeout_s
-from formation.core.model.workload.reasons import reports_fetching, reports_refused_mount
+from formation.core.model.workload.reasons import DISK_FULL_REASON, STALLED, reports_fetching, reports_refused_mount
 from formation.core.own_names import own_name, with_noun
 from formation.core.spec import Desired, VmPhase, VmSpec
 from formation.core.spec.progress import START_TIMEOUT_S, ProgressMeter, stable_s_of, start_timeout_s, works_for
@@ -353,6 +353,9 @@ class Waiter:
             if is_restart_enough and vm.phase is not VmPhase.STOPPING:
                 break
             wait_s = start_limit_s + stop_timeout_s(vm.spec.process) if limit_s is None else limit_s
+            if STALLED + DISK_FULL_REASON in vm.reason:
+                # It cannot stop in order, and the next step may be what frees the space.
+                wait_s = min(wait_s, stop_timeout_s(vm.spec.process))
             if vm.phase is VmPhase.UNKNOWN:
                 return self._warn_of_absence(vm.node)
             if time.monotonic() - started_s > wait_s:

@@ -13,6 +13,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 _ESCAPE = re.compile(rb"\\([0-7]{3})")
+_DISKS_WITHOUT_DEVICE = ("btrfs", "zfs", "bcachefs", "nfs", "nfs4", "cifs", "smb3", "fuse")
+# Their mounts come and go with containers and logins.
+_BUSY_PATHS = ("/var/lib/docker", "/var/lib/containers", "/var/lib/kubelet", "/run/user")
+# ZFS mounts a snapshot there whenever it is read.
+_SNAPSHOTS = ".zfs"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,6 +31,12 @@ class Mount:
     is_read_only: bool = False
     kind: str = ""
     """The type of the file system."""
+
+    @property
+    def is_lasting_disk(self) -> bool:
+        """Whether it has the owner's files, and is mounted on purpose."""
+        is_disk = not self.device.startswith("0:") or self.kind.partition(".")[0] in _DISKS_WITHOUT_DEVICE
+        return is_disk and _SNAPSHOTS not in self.point.parts and not any(map(self.point.is_relative_to, _BUSY_PATHS))
 
 
 def read_mounts() -> tuple[Mount, ...]:

@@ -46,7 +46,6 @@ ACPI_STOP_DEADLINE_S = 5.0
 # A killed process exits only when its disk writes have finished.
 KILL_DEADLINE_S = 15.0
 
-DISK_FULL_REASON = "its node's disk is full"
 DATA_LATE_REASON = "it is waiting for data that is still being restored"
 UNKNOWN_NEEDS = "its description is invalid, or comes from a later version of Formation"
 
@@ -322,6 +321,9 @@ class BootedVm(Protocol):
 
     async def show_host_path(self, name: str, path: Path | None) -> None:
         """Let the containers of an app on the host mount a path of that host, read-only, by this name. None undoes that."""
+
+    async def follow_shares(self, shares: Sequence[Share]) -> list[Share]:
+        """Let later containers have what is now at the paths of these host folders. Return those that need a restart for it."""
 
     async def use(self) -> HostUsage:
         """Return the current resource usage."""

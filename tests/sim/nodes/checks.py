@@ -148,7 +148,7 @@ class Checks:
 
     def note_stop(self, process):
         record, guest = self._own_record(process), process.model
-        if record is None or guest.is_job or guest.has_failed or process.is_paused:
+        if record is None or guest.is_job or guest.has_failed or process.is_paused or process.vm.replaced_folders:
             return
         if (
             record.spec.failover_s

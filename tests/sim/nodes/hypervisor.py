@@ -60,6 +60,12 @@ def _clone_suffix(volume):
 
 
 class Process(FakeVm):
+    replaced_folders = ()
+    """The ends of the paths of the host folders that are no longer those which it has."""
+
+    async def follow_shares(self, shares):
+        return [share for share in shares if str(share.path).endswith(self.replaced_folders)]
+
     def __init__(self, hypervisor, request):
         self.model = None
         can = hypervisor.capabilities if request.on_host is None else HOST_CAPABILITIES

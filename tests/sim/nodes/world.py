@@ -14,12 +14,12 @@ from formation.core.errors import HostError
 from formation.core.event import ImageBuilt, ImageHeld, NodeAdmitted
 from formation.core.linux.architecture import ARM64
 from formation.core.model.workload.gate import Gate
+from formation.core.model.workload.reasons import DISK_FULL_REASON
 from formation.core.spec import Resources
 from formation.core.spec.containers import enclosing_vm_id
 from formation.releases import Capability
 from formation.state.change_feed import Level
 from formation.supervision import start_tasks
-from formation.vmm.hypervisor.interface import DISK_FULL_REASON
 from tests.sim.machines import ARM_PREFIX, Cluster, InvariantError
 from tests.sim.nodes.checks import Checks
 from tests.sim.nodes.hypervisor import KILLED, Host, Hypervisor

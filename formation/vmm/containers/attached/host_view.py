@@ -28,9 +28,6 @@ _CAP_SYS_RESOURCE = 1 << 24
 _USB_DIRECTORY = "/dev/bus/usb"
 # Every container has its own.
 _OWN_DEVICES = ("pts", "shm", "mqueue", "ptmx", "console", "stdin", "stdout", "stderr")
-_DISKS_WITHOUT_DEVICE = ("btrfs", "zfs", "bcachefs", "nfs", "nfs4", "cifs", "smb3", "fuse")
-# Their mounts come and go with containers and logins.
-_BUSY_PATHS = ("/var/lib/docker", "/var/lib/containers", "/var/lib/kubelet", "/run/user")
 _CONTROLLER_FILES = ("/sys/fs/cgroup/cgroup.controllers", "/sys/fs/cgroup/unified/cgroup.controllers")
 
 
@@ -76,10 +73,8 @@ def find_identity(needs: OnHost) -> str:
         with suppress(UnavailableError):
             parts.append(_add_device(HostView(), device))
     sources = [os.path.realpath(each.source) for each in needs.mounts]
-    for mount in read_mounts() if sources else ():
-        is_disk = not mount.device.startswith("0:") or mount.kind.partition(".")[0] in _DISKS_WITHOUT_DEVICE
-        if is_disk and any(map(mount.point.is_relative_to, sources)) and not any(map(mount.point.is_relative_to, _BUSY_PATHS)):
-            parts.append((str(mount.point), mount.device))
+    disks = (mount for mount in (read_mounts() if sources else ()) if mount.is_lasting_disk)
+    parts += ((str(disk.point), disk.device) for disk in disks if any(map(disk.point.is_relative_to, sources)))
     return sha256(ascii(parts).encode()).hex()[:16]
 
 

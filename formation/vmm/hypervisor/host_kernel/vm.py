@@ -33,6 +33,7 @@ from formation.vmm.hypervisor.interface import BootRequest, Capabilities, StopHo
 from formation.vmm.hypervisor.process.handle import ProcessHandle, find_processes_in
 from formation.vmm.hypervisor.process.layout import QMP_SOCKET
 from formation.vmm.hypervisor.process.operations import MutableVm
+from formation.vmm.hypervisor.process.served_shares import note_served
 from formation.vmm.hypervisor.process.sockets import connect_unix
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory, VmState
 from formation.vmm.hypervisor.qemu.capture import begin_capture, count_changes, end_capture
@@ -49,6 +50,8 @@ STARTED_FILE = "node/started"
 AGENT_RETRY_S = 0.5
 # With more free space, no write waits.
 LOW_SPACE_BYTES = 64 * MIB
+# As in pack/guest/setup/shares.c: where a container takes its shares from.
+_STAGING = "/run/formation/formation"
 
 
 def app_limits(size: Size, *, has_cpu_limit: bool, has_memory_limit: bool) -> dict[str, str]:
@@ -88,10 +91,10 @@ class HostVm(MutableVm):
         await self._machine.request("run", fd)
         self._folder.mark(STARTED_FILE)
 
-    async def _mount_share(self, share: Share) -> None:
+    async def _mount_share(self, share: Share, directory: str = HOST_MOUNTS) -> None:
         own = ((0, self._folder.path.stat().st_gid, 1),)
         owners = share.owners or Owners(user=0, groups=(0,), uid_map=own, gid_map=own)
-        place = Path(HOST_MOUNTS, f"share-{share.name}")
+        place = Path(directory, f"share-{share.name}")
         parts = [(place / inner, path, False) for inner, path in share.writable_parts]
         if await trio.Path(share.path).is_file():
             place /= SHARED_FILE
@@ -99,6 +102,18 @@ class HostVm(MutableVm):
             with host_errors(f"cannot share {share.name}", hint="formation folder list"):
                 fd = await trio.to_thread.run_sync(partial(mounts.clone_share, path, owners, is_read_only=is_read_only))
             await self._machine.request(f"mount {target}", fd)
+
+    async def follow_shares(self, shares: Sequence[Share]) -> list[Share]:
+        """See `BootedVm`. The kernel cannot mount a deleted file. A read-only one is swapped, since no mirror reads it."""
+        stale = []
+        for share in await self._changed_shares(shares):
+            if not (share.is_read_only and await trio.Path(share.path).is_file()):
+                stale.append(share)
+                continue
+            for directory in (HOST_MOUNTS, _STAGING):
+                await self._mount_share(share, directory)
+            await trio.to_thread.run_sync(note_served, self._folder.path, [share])
+        return stale
 
     async def _move_uplink(self) -> None:
         """slirp4netns keeps its descriptor of the tap, which becomes the runtime's first interface."""

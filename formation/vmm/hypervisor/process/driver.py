@@ -38,6 +38,7 @@ from formation.vmm.hypervisor.process.disk_meter import measure_disks, measure_h
 from formation.vmm.hypervisor.process.handle import ProcessHandle, Start, find_process, find_processes_in, prepare_process
 from formation.vmm.hypervisor.process.jail import find_jail, make_sandbox
 from formation.vmm.hypervisor.process.layout import DISK_FILE
+from formation.vmm.hypervisor.process.served_shares import note_served
 from formation.vmm.hypervisor.process.snapshots import (
     bring_disks,
     check_free_space,
@@ -129,6 +130,8 @@ class ProcessHypervisor(Generic[V]):
         folder.drop_base()
         if request.is_app_vm:
             folder.layers.make()
+        if request.is_app_vm and request.shares:
+            note_served(folder.path, request.shares)
 
     def _started_ms(self, request: BootRequest) -> int:
         """Return when the guest of a starting process was booted."""

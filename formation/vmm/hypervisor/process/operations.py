@@ -23,6 +23,7 @@ import trio
 
 from formation.core.clock import Clock
 from formation.core.errors import ConflictError, FormationError, HostError
+from formation.core.model.workload.reasons import DISK_FULL_REASON
 from formation.core.spec import PortMap
 from formation.core.units import GIB
 from formation.net.lease import Forward
@@ -32,13 +33,15 @@ from formation.vmm.hypervisor.hardware import (
     ROOT_DISK,
     Feature,
     HostUsage,
+    Share,
     Size,
     Volume,
     layer_serial_of,
 )
-from formation.vmm.hypervisor.interface import DISK_FULL_REASON, Capabilities, OpenChannel, PortLostError, StopHow
+from formation.vmm.hypervisor.interface import Capabilities, OpenChannel, PortLostError, StopHow
 from formation.vmm.hypervisor.process.disk_files import precopy_of
 from formation.vmm.hypervisor.process.handle import ProcessHandle
+from formation.vmm.hypervisor.process.served_shares import find_changed
 from formation.vmm.hypervisor.process.snapshots import release_layers
 from formation.vmm.hypervisor.process.user_network.gating import gate_new_ports
 from formation.vmm.hypervisor.process.user_network.listen_backlog import set_backlogs
@@ -163,6 +166,13 @@ class MutableVm(VmProcess, ABC):
     async def show_host_path(self, name: str, path: Path | None) -> None:
         """See `BootedVm`."""
         raise ConflictError(f"{self.vm_id} does not run on the host", hint="formation up --on-host")
+
+    async def follow_shares(self, shares: Sequence[Share]) -> list[Share]:
+        """See `BootedVm`. A replaced file stays usable in a VM, and logs are rotated too often to restart a whole app."""
+        return [share for share in await self._changed_shares(shares) if await trio.Path(share.path).is_dir()]
+
+    async def _changed_shares(self, shares: Sequence[Share]) -> list[Share]:
+        return await trio.to_thread.run_sync(find_changed, self._folder.path, shares)
 
     async def add_forward(self, forward: Forward) -> None:
         """See `BootedVm`."""

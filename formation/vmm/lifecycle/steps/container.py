@@ -14,7 +14,9 @@ from formation.core.errors import FormationError, error_from_code
 from formation.core.event import DiskReturned, VmBooted, VmCreated, VmFitted
 from formation.core.model.copies import PointRef
 from formation.core.model.workload.container import SHARES_DIRECTORY
+from formation.core.model.workload.gate import Gate, gate_of, gates_of
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY, ServiceRestart
+from formation.core.own_names import own_name
 from formation.core.spec import ROOT_DISK, Desired, VmPhase, VmRecord
 from formation.core.spec.architectures import running_image
 from formation.core.spec.containers import enclosing_vm_id, mounted_volumes
@@ -38,7 +40,7 @@ from formation.vmm.lifecycle.supervisor import ProcessSupervisor
 from formation.vmm.machine.restart import Cause
 from formation.vmm.machine.states import End
 from formation.vmm.machine.status import Notice, is_retrying, new_service
-from formation.vmm.machine.transition import Exited, Signal, Started
+from formation.vmm.machine.transition import Exited, Failed, Signal, Started
 from formation.vmm.plan import ReportedStatus
 
 log = structlog.get_logger(__name__)
@@ -152,12 +154,37 @@ class ContainerSteps:
                 await guest.read_mounts()
         if missing := _unmounted(record, app, guest):
             return f"{missing} to be mounted in {record.spec.runs_in}{_cause(app)}"
+        if app is not None and await self._restart_for_folders(record, app, guest):
+            return f"{record.spec.runs_in} to restart with its changed host folder"
         if app is not None and _mirror_for(record, app):
             obstacle = await self._context.mirrors.obstacle(app, guest.process, self._context.workers.spawn)
             if obstacle:
                 return obstacle
         is_attached = record.spec.has_attachments or is_on_host(guest.process)
         return await self._context.attachments().prepare(record, guest) if is_attached else ""
+
+    async def _restart_for_folders(self, record: VmRecord, app: VmRecord, guest: AppGuest) -> bool:
+        """As in Docker, a service starts with what is at its paths now. Return whether its app VM restarts for that."""
+        offers = self._context.host_devices.folders if self._context.host_devices else None
+        runtime, request = self._observer.runtime(record.vm_id), (record.spec.generation, record.spec.revision)
+        if offers is None or record.spec.clone_of or not uses_folders(record.spec) or runtime.refreshed_for == request:
+            return False
+        try:
+            # Without all of its folders, the app VM would not come back.
+            shares = await offers.resolve(app.owner, app.spec.shares)
+            stale = await guest.process.follow_shares(list(shares.values()))
+        except FormationError:
+            return False
+        # An unattended update must change only the images, or its undo would go back to another folder's data.
+        if gate_of(record, gates_of(self._state.view.workflows())) is not Gate.OPEN:
+            return False
+        own = [shares[each.name].path for each in record.spec.shares if each.name in shares]
+        if not any(path.is_relative_to(share.path) for share in stale for path in own):
+            return False
+        runtime.refreshed_for = request
+        reason = f"a host folder of {own_name(record.spec.name)} was replaced, or has a new disk"
+        self._context.post(guest.process, Failed(End(Cause.INTERRUPTED, reason)))
+        return True
 
     async def boot(self, record: VmRecord) -> None:
         """Start a container, unless its app VM has changed since the dependency gate let it pass."""

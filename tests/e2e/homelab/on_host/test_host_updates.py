@@ -55,6 +55,24 @@ def test_a_version_that_ignores_the_data_is_rejected(attic):
     attic.formation("down", "-p", "diary")
 
 
+def test_an_update_follows_a_rotated_log_but_restarts_no_other_service_for_a_folder(attic):
+    (films := attic.lan.directory / "films").mkdir()
+    (log := attic.lan.directory / "access.log").write_text("old")
+    publish(attic, "watch", "httpd -f -p 80 -h /www")
+    publish(attic, "idle", "sleep 9999")
+    volumes = f'["{films}:/media:ro", "{log}:/access.log:ro"]'
+    deploy(attic, "watch", f"services: {{web: {{image: watch, volumes: {volumes}}}, other: {{image: idle}}}}")
+    sh(attic, "watch-other", "touch /dev/shm/mark")
+    log.unlink()
+    log.write_text("new")
+    films.rename(f"{films}.bak")
+    films.mkdir()
+    (films / "film").touch()
+    assert (last := update(attic, "watch", "httpd -f -v -p 80 -h /www"))["outcome"] == "updated", last
+    assert (sh(attic, "watch-web", "cat /access.log"), sh(attic, "watch-other", "ls /dev/shm").strip()) == ("new", "mark")
+    attic.formation("down", "-p", "watch")
+
+
 @pytest.fixture(scope="module")
 def undone_import(attic):
     """The new version fails only in the live app: a sealed clone sees its libraries through an overlay."""

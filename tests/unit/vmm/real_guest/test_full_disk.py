@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 import trio
 
+from formation.core.model.workload.reasons import DISK_FULL_REASON
 from formation.core.units import MIB
 from formation.testing.host import FakeHost
 from formation.vmm.hypervisor.cloud_hypervisor.vm import CloudHypervisorVm
-from formation.vmm.hypervisor.interface import DISK_FULL_REASON, BootedVm, StopHow
+from formation.vmm.hypervisor.interface import BootedVm, StopHow
 from formation.vmm.hypervisor.qemu.driver import QemuHypervisor
 from formation.vmm.hypervisor.qemu.vm import DISK_RETRY_S
 from tests.unit.vmm.machines import VM, Bench

@@ -9,9 +9,9 @@ import trio
 from formation.core.errors import NotFoundError, QuorumError
 from formation.core.event import CheckpointWanted, VmCopiesSet
 from formation.core.model.copies import CopyPolicy
+from formation.core.model.workload.reasons import DISK_FULL_REASON
 from formation.core.units import GIB
 from formation.vmm.allocator import placement
-from formation.vmm.hypervisor.interface import DISK_FULL_REASON
 from tests.sim.machines import cluster
 from tests.unit.node.features.vms.test_restore import DATA, backups, commit, copied_vm, standby
 from tests.unit.node.nodes import eventually

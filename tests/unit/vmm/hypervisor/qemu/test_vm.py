@@ -14,7 +14,7 @@ from trio.testing import MockClock
 from formation.core.clock import SystemClock
 from formation.core.errors import HostError
 from formation.core.files.formats import UnreadableFileError
-from formation.vmm.hypervisor.interface import DISK_FULL_REASON
+from formation.core.model.workload.reasons import DISK_FULL_REASON
 from formation.vmm.hypervisor.process.handle import ProcessHandle, ProcessIdentity
 from formation.vmm.hypervisor.process.operations import DISK_FULL_NOTICE
 from formation.vmm.hypervisor.process.vm_directory import STATE_FILE, VmDirectory, VmState
