@@ -37,6 +37,23 @@ def test_top_lists_only_the_processes_of_a_service_that_sees_the_hosts(home):
     assert "httpd" in attic.formation("compose", "top", "other", cwd=project).stdout
 
 
+@pytest.fixture(scope="module")
+def copy_from_proc(home, tmp_path_factory):
+    attic, project, _ = home
+    target = tmp_path_factory.mktemp("proc")
+    attic.formation("compose", "cp", "monitor:/host/proc/version", target, cwd=project)
+    return target / "version"
+
+
+def test_a_file_can_be_copied_from_proc(copy_from_proc):
+    assert copy_from_proc.is_file()
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="tar believes the size of a file in /proc, which is 0")
+def test_a_copy_from_proc_has_its_content(copy_from_proc):
+    assert copy_from_proc.read_text() == Path("/proc/version").read_text()
+
+
 @pytest.mark.parametrize("is_running", [True, False])
 def test_a_file_can_be_copied_from_a_system_path_but_not_into_one(home, tmp_path, is_running):
     attic, project, _ = home
