@@ -237,7 +237,7 @@ def add_domain(
     if added["address"]:
         cli.out.line(f"*.{name} points to {added['address']}, and follows this machine's address.")
     elif record is None:
-        cli.out.warn(f"the address record of *.{name} was left as it is. To point it at this machine, add --record")
+        cli.out.warn(f"the address or alias of *.{name} was left as it is. To point it at this machine, add --record")
     cli.out.hint(f"Next: formation net publish NAME --host NAME.{name} --private")
     cli.out.hint("      formation net ingress      (shows the certificate, which takes a minute or more)")
 

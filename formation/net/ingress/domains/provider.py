@@ -22,7 +22,7 @@ class Change(msgspec.Struct, frozen=True):
     """The creation or deletion of a record."""
 
     action: Literal["create", "delete"]
-    kind: Literal["A", "TXT"]
+    kind: Literal["A", "CNAME", "TXT"]
     name: str
     value: str = ""
     """Empty deletes all records of this name and kind."""

@@ -13,13 +13,14 @@ import signal
 import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Mapping, Sequence
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
 from http import HTTPStatus
 from typing import Any
 
 from lexicon._private.discovery import find_missing_extras, find_providers, load_provider_module
+from lexicon._private.providers import duckdns
 from lexicon.config import ConfigResolver
-from lexicon.exceptions import AuthenticationError
+from lexicon.exceptions import AuthenticationError, LexiconError
 from tldextract import TLDExtract
 
 from formation.core.crypto.trust_store import trust_as_the_host_does
@@ -30,8 +31,20 @@ LIFETIME_S = 90
 # These run programs or write files on the node.
 _LOCAL_PROVIDERS = frozenset({"auto", "localzone"})
 _REJECTING = (HTTPStatus.BAD_REQUEST, HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+# Clients keep an old address for this long. Porkbun allows no less than 600 s, and deSEC no less than the library's 3,600 s.
+_SHORT_TTLS_S = (300, 600)
 
 Failure = dict[str, object]
+
+
+class _DuckDns(duckdns.Provider):
+    """The library looks for `KO` in the whole response, which repeats the record's value."""
+
+    def _api_call(self, params: Mapping[str, str]) -> str:
+        text: str = self._request(query_params=dict(params)).text  # type: ignore[no-untyped-call]
+        if not text.startswith("OK"):
+            raise LexiconError
+        return text
 
 
 def apply(domain: Mapping[str, Any], changes: Sequence[Mapping[str, str]]) -> Failure | None:
@@ -40,7 +53,7 @@ def apply(domain: Mapping[str, Any], changes: Sequence[Mapping[str, str]]) -> Fa
     known = [each for each in find_providers() if each not in _LOCAL_PROVIDERS and not find_missing_extras(each)]
     if name not in known:
         return {"cause": "the provider is unknown", "hint": f"use one of {', '.join(known)}", "is_usage": True}
-    provider_class = load_provider_module(name).Provider
+    provider_class = _DuckDns if name == "duckdns" else load_provider_module(name).Provider
     provider_class.configure_parser(parser := ArgumentParser(add_help=False))
     defaults = vars(parser.parse_args([]))
     options = f"its options, for --credentials, are {', '.join(defaults)}"
@@ -56,6 +69,8 @@ def apply(domain: Mapping[str, Any], changes: Sequence[Mapping[str, str]]) -> Fa
         if cause := connection_cause(str(exc)):
             return {"cause": f"{name} cannot be reached: {cause}", "hint": "check this machine's connection, and the server"}
         hint = f"run formation net domain add with credentials that may read and edit the zone {zone}; {options}"
+        if any(change["kind"] == "A" for change in changes):
+            hint = f"delete any CNAME record *.{domain['name']} at the provider, or {hint}"
         return {"cause": f"{name} {_describe(exc)}", "hint": hint}
     return None
 
@@ -71,12 +86,32 @@ def _change(provider: Any, changes: Sequence[Mapping[str, str]]) -> None:
     try:
         for change in changes:
             if change["action"] == "delete":
-                # Some providers return False if there is no such record.
-                provider.delete_record(None, change["kind"], change["name"], change["value"] or None)
-            elif provider.create_record(change["kind"], change["name"], change["value"]) is False:
-                raise RuntimeError
+                _delete(provider, kind=change["kind"], name=change["name"], value=change["value"])
+            else:
+                _create(provider, kind=change["kind"], name=change["name"], value=change["value"])
     finally:
         provider.cleanup()
+
+
+def _delete(provider: Any, *, kind: str, name: str, value: str) -> None:
+    """If there is no such record, some providers return False, and others raise an error."""
+    try:
+        provider.delete_record(None, kind, name, value or None)
+    except Exception:
+        if any(value in ("", str(each["content"]).strip('"')) for each in provider.list_records(kind, name)):
+            raise
+
+
+def _create(provider: Any, *, kind: str, name: str, value: str) -> None:
+    """No provider states its lowest TTL, so an address tries the short ones first. The last attempt reports any failure."""
+    for ttl_s in _SHORT_TTLS_S if kind == "A" else ():
+        provider.DEFAULT_TTL = ttl_s
+        with suppress(Exception):
+            if provider.create_record(kind, name, value) is not False:
+                return
+    provider.DEFAULT_TTL = type(provider).DEFAULT_TTL
+    if provider.create_record(kind, name, value) is False:
+        raise RuntimeError
 
 
 def _describe(exc: Exception) -> str:

@@ -1,7 +1,7 @@
 """Keeps a node's domains: their credentials, their challenge records, and the wildcard record that leads to this machine.
 
 Rules: (1) credentials are stored only after they have created and deleted a record; (2) the domains of different accounts do
-not overlap; (3) an address record that this node did not create is replaced only on request; (4) every challenge record is
+not overlap; (3) an address or alias that this node did not create is replaced only on request; (4) every challenge record is
 removed, also after a crash.
 """
 
@@ -96,7 +96,7 @@ class Domains:
             probe = Change("create", "TXT", challenge_name, secrets.token_hex(16))
             await change_records(domain, probe, replace(probe, action="delete"))
             if sets_address or domain.address or (sets_address is None and existing == set()):
-                domain = await self._pointed_here(domain, existing=existing)
+                domain = await self._pointed_here(domain, existing=existing, replaces_alias=bool(sets_address))
             await self._put(domain.name, domain)
         self._note_change(domain.name)
         return domain
@@ -183,8 +183,8 @@ class Domains:
         )
         self._attempts.pop(record, None)
 
-    async def _pointed_here(self, domain: Domain, *, existing: set[str] | None = None) -> Domain:
-        """Replace the wildcard's addresses, which are `existing` if they are known."""
+    async def _pointed_here(self, domain: Domain, *, existing: set[str] | None = None, replaces_alias: bool = False) -> Domain:
+        """Replace the wildcard's addresses. `existing` has those and the target of its alias, if they are known."""
         if ip_address(address := self._own_address()).is_loopback:
             raise UsageError(
                 f"cannot point {domain.wildcard} at this machine: its ingress has only the address {address}",
@@ -193,6 +193,9 @@ class Domains:
         if existing != {address}:
             # The deletion comes first, because at some providers it removes all addresses of a name.
             deletion = [] if existing == set() else [Change("delete", "A", domain.wildcard)]
+            if replaces_alias and (existing is None or any(value.endswith(".") for value in existing)):
+                # Porkbun gives each new domain one, and no other record can have its name.
+                deletion.append(Change("delete", "CNAME", domain.wildcard))
             await change_records(domain, *deletion, Change("create", "A", domain.wildcard, address))
         return replace(domain, address=address)
 

@@ -43,6 +43,8 @@ class Provider:
             raise ProviderError("rejected", hint="try again")
         for change in changes:
             if change.action == "create":
+                if any(each[:2] == ("CNAME", change.name) for each in self.records):
+                    raise ProviderError("an alias has the name", hint="delete it")
                 self.records.add((change.kind, change.name, change.value))
             else:
                 named = {each for each in self.records if each[:2] == (change.kind, change.name)}
@@ -52,7 +54,7 @@ class Provider:
         return Zone("example.org", ("192.0.2.53",))
 
     async def values_at(self, zone: Zone, _name: str, kind: str) -> dict[str, set[str]]:
-        return {zone.servers[0]: {each[2] for each in self.records if each[0] == kind and not self.is_lagging}}
+        return {zone.servers[0]: {each[2] for each in self.records if each[0] in (kind, "CNAME") and not self.is_lagging}}
 
     async def records_at(self, *_: object) -> list[str]:
         return [] if self.is_hidden else [each[2] for each in self.records if each[0] == "A"]
@@ -105,6 +107,17 @@ async def test_an_existing_address_is_replaced_only_on_request(provider: Provide
     assert provider.records == pointing(HERE)
     assert await domains.remove(HOME.name, account="ada") == ""
     assert (provider.records, provider.node().all()) == (set(), ())
+
+
+async def test_an_alias_is_replaced_only_on_request(provider: Provider) -> None:
+    provider.records = set(alias := {("CNAME", HOME.wildcard, "parking.example.net.")})
+    await (domains := provider.node()).add(HOME, sets_address=None)
+    assert provider.records == alias
+    await domains.add(HOME, sets_address=True)
+    assert provider.records == pointing(HERE)
+    provider.records, provider.address = set(alias), "192.168.1.12"
+    await run_for(domains, RETRY_S)
+    assert provider.records == alias
 
 
 async def test_the_address_follows_the_machine_through_an_outage(provider: Provider) -> None:
