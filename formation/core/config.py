@@ -187,7 +187,7 @@ SETTINGS: dict[str, Setting] = {
         "private range for the IPv4 addresses of VMs; takes effect when a quorum of the voters has it",
         since="0.2.0",
     ),
-    "node.mesh_port": Setting(0, "UDP port for WireGuard, which the firewall must allow; 0: 51820 or the next free port"),
+    "node.mesh_port": Setting(0, "UDP port for WireGuard, which the firewall must allow; 0: the previous one, or from 4700 up"),
     "node.mesh_relay": Setting(
         "auto",
         "relay encrypted mesh traffic between nodes that cannot connect directly; auto: while publicly reachable",

@@ -49,8 +49,10 @@ from formation.supervision import TaskStatus, supervise
 
 log = structlog.get_logger(__name__)
 
-PORT = 51_820
-"""WireGuard's usual port. A second node on the same machine takes the next one."""
+PORT = 4700
+"""The number of the peers' TCP port. A second node on the same machine takes the next one."""
+# Before version 0.5.0, nodes took WireGuard's usual port, which VPN servers need. They keep it, because firewalls name it.
+_FORMER_PORT = 51_820
 # Ports to try; more than the number of nodes on one machine.
 PORT_COUNT = 100
 # Debounces bursts of changes, such as a VM's request, claim and status.
@@ -347,8 +349,8 @@ class MeshService:
         names = (_KEY_FILE, _NEXT_KEY_FILE) if (self.data_dir / _NEXT_KEY_FILE).exists() else (_KEY_FILE,)
         self._keys = [await trio.to_thread.run_sync(_load_key, self.data_dir / name) for name in names]
         secret = self._secret = tunnel_secret(self._keys[0])
-        first = self.port or _read_port(self.data_dir / _PORT_FILE) or PORT
-        for port in (first, *(() if self.port else range(PORT, PORT + PORT_COUNT))):
+        first = self.port or stored_port(self.data_dir) or PORT
+        for port in (first, *(() if self.port else usual_ports(first))):
             try:
                 fabric = make_fabric(secret, port)
                 await _start_with_retries(fabric)
@@ -533,6 +535,12 @@ def _load_key(path: Path) -> KeyPair:
 def stored_port(data_dir: Path) -> int:
     """Return the port that the mesh with this directory last used, or 0 if it has never had one."""
     return _read_port(data_dir / _PORT_FILE)
+
+
+def usual_ports(port: int) -> range:
+    """Return the ports from which a node takes the first free one, given the one that it has used."""
+    former = range(_FORMER_PORT, _FORMER_PORT + PORT_COUNT)
+    return former if port in former else range(PORT, PORT + PORT_COUNT)
 
 
 def _read_port(path: Path) -> int:

@@ -184,6 +184,11 @@ class NetService:
         """Return the ids of the VMs that have a mesh interface."""
         return tuple(lease.vm_id for lease in self._leases.values() if lease.mesh is not None and not lease.app_vm_id)
 
+    @property
+    def mesh_port(self) -> int:
+        """The UDP port of this node's tunnels; 0 if it has none."""
+        return self._mesh.end.port if self._mesh is not None and self._mesh.end is not None else 0
+
     def use_mesh(self, mesh: MeshService) -> None:
         """Give VMs a mesh interface from now on."""
         self._mesh = mesh
@@ -239,6 +244,7 @@ class NetService:
             is_free=lambda transport, port: (transport, port) in forwarded | own or self._is_free(listening, transport, port),
             start_index=self._rng.randrange(DYNAMIC_PORT_COUNT),
             is_of_ingress=self.is_of_ingress,
+            mesh_port=self.mesh_port,
         )
         local = plan_ports(
             local_ports,
@@ -247,6 +253,7 @@ class NetService:
             is_free=lambda transport, port: (transport, port) in own or is_port_free(LOOPBACK, transport, port),
             start_index=self._rng.randrange(DYNAMIC_PORT_COUNT) if local_ports else 0,
             is_of_ingress=self.is_of_ingress,
+            mesh_port=self.mesh_port,
         )
         return NicLease(
             vm_id=vm_id,
@@ -323,6 +330,7 @@ class NetService:
                 is_free=is_free,
                 start_index=0,
                 is_of_ingress=self.is_of_ingress,
+                mesh_port=self.mesh_port,
             )
 
     def _is_forwarded(self, port: PortMap) -> bool:

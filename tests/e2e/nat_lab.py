@@ -11,7 +11,7 @@ import shutil
 import subprocess
 from types import TracebackType
 
-PORT, MESH_PORT = 4700, 51820
+PORT, MESH_PORT = 4700, 4700
 # NAT modes. Routers drop unsolicited packets, as home routers do; otherwise a stray conntrack entry would take the port.
 EASY, HARD = "masquerade", "masquerade fully-random"
 _RULES = """

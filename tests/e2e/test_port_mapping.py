@@ -122,9 +122,9 @@ def test_a_node_keeps_its_ports_mapped(router: Router, machines: Machines) -> No
     wait_for(lambda: net()["port_mapping"]["status"] == "mapped", what="the mappings", timeout_s=180)
     assert sorted((lease[0], lease[3]) for lease in router.leases() if lease[2] == "192.168.1.2") == [
         ("TCP", "4700"),
-        ("UDP", "51820"),
+        ("UDP", "4700"),
     ]
-    assert f"{OUTER}.11:51820" in home.json("net", "status")["places"]
+    assert f"{OUTER}.11:4700" in home.json("net", "status")["places"]
     invitation = home.json("cluster", "invite")
     assert invitation["audience"] == "untested"
     server("join", invitation["token"])

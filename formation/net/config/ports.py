@@ -7,6 +7,7 @@ from itertools import chain
 
 from formation.core.app import AppRecord
 from formation.core.errors import HostError
+from formation.core.model.workload.host.relayed_ports import OF_MESH, PORT_FIXES
 from formation.core.spec import PortMap, VmRecord
 
 # Below Linux's ephemeral range (32768-60999), to avoid the host's outgoing connections, and above common service ports.
@@ -47,6 +48,7 @@ def plan_ports(
     is_free: IsFree,
     start_index: int,
     is_of_ingress: Callable[[int], bool] = lambda _: False,
+    mesh_port: int = 0,
 ) -> tuple[PortMap, ...]:
     """Choose a host port for every published port.
 
@@ -57,6 +59,7 @@ def plan_ports(
       previous: the ports of the VM's last lease, if any.
       start_index: the offset in the dynamic range, 0 to `DYNAMIC_PORT_COUNT` - 1.
       is_of_ingress: returns whether the node's ingress uses a TCP port, for the error.
+      mesh_port: the UDP port of the node's tunnels, for the error.
 
     Raises:
       HostError: a fixed port is in use, or the dynamic range is exhausted.
@@ -72,6 +75,8 @@ def plan_ports(
                     f"port {port}/tcp is used by the node's ingress",
                     hint="publish another port, or use the ingress with x-formation.hostname or formation net publish",
                 )
+            if (request.transport, port) == ("udp", mesh_port):
+                raise HostError(f"port {port}/udp is already in use on the node, by its mesh", hint=PORT_FIXES[OF_MESH])
             if port == DNS_PORT and (request.transport, port) not in used:
                 # Clients of DNS cannot choose another port.
                 raise HostError(

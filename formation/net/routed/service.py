@@ -20,7 +20,7 @@ from formation.core.crypto.ownership import Ownership
 from formation.core.errors import HostError
 from formation.core.ids import NodeId
 from formation.core.linux.host_addresses import has_address, host_addresses
-from formation.core.model.workload.host.relayed_ports import IN_USE, NOT_ROUTING, OF_INGRESS, ONLY_FOR_ROOT
+from formation.core.model.workload.host.relayed_ports import IN_USE, NOT_ROUTING, OF_INGRESS, OF_MESH, ONLY_FOR_ROOT
 from formation.core.spec import PortMap
 from formation.net.config.firewall import Grant
 from formation.net.config.home_ports import HomePort
@@ -152,9 +152,7 @@ class RoutedPorts:
 
     def why_not_open(self, key: PortKey, address: str, reserved: Collection[PortKey]) -> str:
         """See `PortForwarder`."""
-        if key[0] == "tcp" and self.is_of_ingress(key[1]):
-            return OF_INGRESS
-        if why := self._why_not_on(address):
+        if why := self._why_kept(key) or self._why_not_on(address):
             return why
         host = address or self.net.listening.bound
         try:
@@ -162,6 +160,12 @@ class RoutedPorts:
         except HostError:
             return ONLY_FOR_ROOT
         return IN_USE if key not in reserved and self._is_foreign(key, host) else ""
+
+    def _why_kept(self, key: PortKey) -> str:
+        """Return what the node itself needs a port for, or ""."""
+        if key[0] == "tcp":
+            return OF_INGRESS if self.is_of_ingress(key[1]) else ""
+        return OF_MESH if key[1] == self.net.mesh_port else ""
 
     def _is_foreign(self, key: PortKey, host: str) -> bool:
         return not any(key in each for each in self._listeners.values()) and not is_free(host, key)
@@ -302,8 +306,8 @@ class RoutedPorts:
             return "another service has the same port"
         if port.key in reserved and (not port.address or self._is_leased_on(port.address, port.key)):
             return "another VM on this node has it"
-        if port.key[0] == "tcp" and self.is_of_ingress(port.key[1]):
-            return OF_INGRESS
+        if why := self._why_kept(port.key):
+            return why
         if port.is_detected and self._has_public_address:
             return "no file publishes it, and this node has a public address"
         if port.address:

@@ -245,10 +245,11 @@ def _mesh_port(host: Host) -> Finding:
     if not settings.mesh:
         return ok("not needed with these settings")
     port = settings.mesh_port or mesh.stored_port(settings.data_dir / "net") or mesh.PORT
-    if port in (settings.mesh_port, mesh.PORT):
-        return ok(f"UDP port {port}; if a VPN needs it, set another as node.mesh_port")
-    text = f"the mesh uses UDP port {port}, because another program had {mesh.PORT}"
-    return Finding(Mark.NOTE, text, fix=f"in firewalls and routers, allow {port} in place of {mesh.PORT}")
+    usual = mesh.usual_ports(port)[0]
+    if port in (settings.mesh_port, usual):
+        return ok(f"UDP port {port}; if an app needs it, set another as node.mesh_port")
+    text = f"the mesh uses UDP port {port}, because another program had {usual}"
+    return Finding(Mark.NOTE, text, fix=f"in firewalls and routers, allow {port} in place of {usual}")
 
 
 def _gpus(host: Host) -> Finding:

@@ -65,7 +65,7 @@ def join_the_mesh(reader: Reader, home: Site, attic: Device) -> None:
     reader.follow_text(f'```toml attic\napi_tcp = "0.0.0.0:4701"\nusers = ["{account}"]\n```')
     reader.machines["attic"].type(["kill $!; wait $!", START])
     home.forward(4701, attic)
-    home.run(f"nft add rule ip router ports iifname line udp dport 51820 dnat to {attic.address}")
+    home.run(f"nft add rule ip router ports iifname line udp dport 4700 dnat to {attic.address}")
     invitation = reader.run("attic", "formation net invite laptop -q").strip().replace(attic.address, ROUTER)
     reader.machines["visitor"].type(
         [

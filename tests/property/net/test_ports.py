@@ -61,3 +61,10 @@ def test_a_conflict_on_the_dns_port_names_the_resolver() -> None:
     with pytest.raises(HostError, match="systemd-resolved") as error:
         plan_ports([PortMap(53, "udp", 53)], previous=(), taken=frozenset(), is_free=lambda *_: False, start_index=0)
     assert "DNSStubListener=no" in error.value.hint
+
+
+def test_the_meshs_port_names_its_setting() -> None:
+    wanted = [PortMap(51820, "udp", 51820)]
+    with pytest.raises(HostError, match="by its mesh") as error:
+        plan_ports(wanted, previous=(), taken=frozenset(), is_free=lambda *_: False, start_index=0, mesh_port=51820)
+    assert "node.mesh_port" in error.value.hint

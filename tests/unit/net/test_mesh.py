@@ -153,6 +153,18 @@ async def test_the_fabric_survives_a_restart_while_vms_run(tmp_path: Path, autoj
     assert (await rig.fabric.observe()).peers == {}
 
 
+async def test_only_a_node_that_had_wireguards_usual_port_uses_it(tmp_path: Path) -> None:
+    """A VPN server needs that port, but the firewalls and routers of an existing node name it."""
+    async with running(Rig(tmp_path).service()) as mesh:
+        assert mesh.end is not None
+        assert mesh.end.port == 4700
+    for taken, port in ((0, 51820), (51821 - PORT, 51821)):
+        next(tmp_path.rglob("tunnel.port")).write_text("51820")
+        async with running(Rig(tmp_path, taken=taken).service()) as mesh:
+            assert mesh.end is not None
+            assert mesh.end.port == port
+
+
 async def test_the_key_and_the_first_free_port_are_kept_across_restarts(tmp_path: Path) -> None:
     """A configured port has no fallback."""
     rig = Rig(tmp_path, taken=2)

@@ -67,7 +67,9 @@ def test_mesh_port(host: Host, tmp_path: Path) -> None:
     assert find("mesh port", host).mark is Mark.OK
     (tmp_path / "net").mkdir()
     (tmp_path / "net/tunnel.port").write_text("51821")
-    assert "allow 51821" in find("mesh port", host).fix
+    assert "allow 51821 in place of 51820" in find("mesh port", host).fix
+    (tmp_path / "net/tunnel.port").write_text("51820")
+    assert find("mesh port", host).mark is Mark.OK
 
 
 @pytest.mark.parametrize(("groups", "mark"), [(range(0), Mark.NOTE), (range(1 << 31), Mark.OK)])

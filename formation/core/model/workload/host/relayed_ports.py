@@ -17,12 +17,14 @@ CHECKED_COUNT_MAX = 512
 IN_USE = "another process uses it"
 ONLY_FOR_ROOT = "only root may listen on it"
 OF_INGRESS = "the ingress uses it"
+OF_MESH = "the mesh uses it"
 NO_ADDRESS = "it does not have the address"
 NOT_ROUTING = 'node.route_ports is not "on"'
 PORT_FIXES = {
     IN_USE: "stop that process, such as a Docker container, or publish another port",
     ONLY_FOR_ROOT: "publish a port from 1024 up, or run that node as root",
     OF_INGRESS: "publish another port, use x-formation.hostname, or remove that node's ingress role",
+    OF_MESH: "set node.mesh_port there to another UDP port, such as 4700, allow it in firewalls, and restart that node",
 }
 
 _PORT_MAX = 65_535
