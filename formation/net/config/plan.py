@@ -37,6 +37,8 @@ from formation.p2p.wire.multiaddrs import Scope, endpoint_of, ip_of, scope_of
 
 # The IPv6 minimum. Guests use segmentation offload, so a larger MTU would gain little. The firewall keeps TCP below it.
 MTU = 1280
+LINK_MTU = 1500
+"""Of a guest's mesh interface, whose routes have `MTU`. QUIC ignores those, and probes for itself from 1,308 bytes up."""
 # A busy tunnel handshakes every two minutes. An idle one may do so only at the first keepalive after its session has expired
 # at 180 s, and repeats a lost handshake after 5 s.
 SILENT_MS = (180 + KEEPALIVE_S + 5) * 1000

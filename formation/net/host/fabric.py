@@ -46,6 +46,7 @@ from formation.net.config.plan import (
     SetRoute,
     SetTap,
 )
+from formation.net.config.visitor_rules import REPLY_MARK
 from formation.net.host.cleanup import claim_end, remove_end, unused_ends
 from formation.net.host.nftables import PacketFilter, run_commands
 from formation.net.linux.namespace import NETNS_DIRECTORY, open_tap, remove_namespace, write_setting
@@ -58,6 +59,8 @@ LOOPBACK_INDEX = 1
 """The same in every network namespace."""
 # Unlike a tap, a veth drops what exceeds its MTU, such as the LAN's frames. The containers' routes have the mesh's limit.
 _PAIR_MTU = 1500
+# The route of replies to forwarded visitors, where QUIC exceeds the mesh's MTU. With WireGuard's 80 bytes, they fit Ethernet.
+_REPLY_TABLE, _REPLY_MTU = 202, 1420
 _GUEST_INTERFACE = "eth1"
 _FIXED_ADDRESSES = (IPv4Address("127.0.0.1"), NAME_SERVER_IPV4)
 # Forward packets, and ignore router advertisements, redirects and source routes. A new namespace inherits the host's IPv4
@@ -185,6 +188,8 @@ class HostFabric:
             await inside.add_address(link.index, IPv6Interface(self._address))
             for prefix in self._prefixes:
                 await inside.add_route(link.index, prefix)
+        await inside.add_route(link.index, IPv4Network("0.0.0.0/0"), table=_REPLY_TABLE, mtu=_REPLY_MTU)
+        await inside.add_rule(4, mark=REPLY_MARK, table=_REPLY_TABLE)
 
     def use_key(self, secret: bytes) -> None:
         """Implements `Fabric`."""

@@ -160,9 +160,10 @@ class Netlink:
         body = _write(ifaddrmsg, family=socket.AF_INET)
         return set(map(_read_address, await self.request(rtnl.RTM_GETADDR, body, flags=DUMP, what="list addresses")))
 
-    async def add_route(self, index: int, to: Prefix, *, table: int = _MAIN_TABLE) -> None:
-        """Route a prefix through an interface. Idempotent."""
-        body = _route(index, to, table=table)
+    async def add_route(self, index: int, to: Prefix, *, table: int = _MAIN_TABLE, mtu: int = 0) -> None:
+        """Route a prefix through an interface, whose MTU applies unless one is given. Idempotent."""
+        # RTA_METRICS with RTAX_MTU.
+        body = _route(index, to, table=table) + (nested(8, attribute(2, struct.pack("=I", mtu))) if mtu else b"")
         await self.request(rtnl.RTM_NEWROUTE, body, flags=_CREATE | _REPLACE, what=f"add the route to {to}")
 
     async def add_rule(self, version: int, *, mark: int, table: int) -> None:

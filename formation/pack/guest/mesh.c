@@ -23,6 +23,8 @@ enum { NO_DUPLICATE_CHECK = 2, ADDRESS_LOCAL = 2, METRIC_MTU = 2 };
 enum { REPLY_TABLE = 100, REPLY_PRIORITY = 1000, UDP_PRIORITY = 1001, RELAYED_PRIORITY = 1003, RULE_PORT_MAX = 65534 };
 /* gluetun's rules begin at 98. */
 enum { EARLY_REPLY_PRIORITY = 90 };
+/* The interface allows more; see net/config/plan.py. */
+enum { MESH_MTU = 1280 };
 
 #define INTERFACE "eth1"
 #define GATEWAY_4 "169.254.1.1"
@@ -116,7 +118,7 @@ int join_mesh(void) {
     raise_interface(INTERFACE);
     if (ipv4 && sscanf(ipv4, "%63s %63s", address, prefix) == 2) {
         add_mesh_address(address);
-        add_mesh_routes(prefix, NULL, 0);
+        add_mesh_routes(prefix, NULL, MESH_MTU);
         if (is_forwarding_allowed()) {
             add_early_reply_rule(address);
             /* This route has no gateway, so a VPN's firewall admits what arrives for the address. */
@@ -126,7 +128,7 @@ int join_mesh(void) {
     }
     if (ipv6 && sscanf(ipv6, "%63s %63s", address, prefix) == 2) {
         add_mesh_address(address);
-        add_mesh_routes(prefix, NULL, 0);
+        add_mesh_routes(prefix, NULL, MESH_MTU);
         char *ports = read_file(home, "/vm/mesh_udp", &size);
         for (long port; ports && (port = strtol(ports, &ports, 10));) add_mesh_udp_port(port);
     }

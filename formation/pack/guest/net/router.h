@@ -74,7 +74,7 @@ void destroy_namespace(unsigned number);
 /* ---- ../mesh.c; these send netlink requests for eth1 */
 
 void add_mesh_address(const char *address);
-/* Only a container's routes have a `source` and an `mtu`. */
+/* Only a container's routes have a `source`. */
 void add_mesh_routes(const char *range, const char *source, uint32_t mtu);
 /* Keep the replies from an IPv4 address on the mesh, whatever a VPN's rules say. */
 void add_early_reply_rule(const char *address);

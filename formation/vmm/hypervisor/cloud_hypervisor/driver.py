@@ -25,7 +25,7 @@ from formation.core.files.os_errors import host_errors
 from formation.core.linux.interfaces import TUN
 from formation.core.linux.packages import install_hint
 from formation.core.linux.syscalls import CLONE_NEWUSER
-from formation.net.config.plan import MTU
+from formation.net.config.plan import LINK_MTU
 from formation.vmm.hypervisor.cloud_hypervisor.config import EVENTS_PIPE, mesh_config, program_arguments, vm_config
 from formation.vmm.hypervisor.cloud_hypervisor.console import make_serial_port
 from formation.vmm.hypervisor.cloud_hypervisor.migrate import CloudHypervisorArrival, find_mismatch
@@ -134,7 +134,7 @@ class CloudHypervisor(ProcessHypervisor[CloudHypervisorVm]):
             # Cloud Hypervisor could bind memory itself with memory zones, but `vm.resize` cannot add memory then.
             sandbox.memory_node = request.cpus.memory_node
         if nic is not None and nic.mesh is not None:
-            sandbox.tap, sandbox.likeness = "", f"{nic.mesh.tap}:{MTU}"
+            sandbox.tap, sandbox.likeness = "", f"{nic.mesh.tap}:{LINK_MTU}"
         return sandbox
 
     def _make_vm(
