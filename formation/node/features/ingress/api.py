@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import trio
+
 from formation.api.dns import GET_INGRESS, IngressStatus, ShownDomain, ShownPublication
 from formation.net.ingress.certificates import validity_of
 from formation.net.ingress.domains.store import Domain
@@ -9,12 +11,16 @@ from formation.net.ingress.routing_table import Published, is_allowed
 from formation.net.ingress.service import IngressService
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 
+# After its start, a node counts a running guest as healthy only once it has heard from that guest, or from its node.
+SETTLE_S_MAX, SETTLE_POLL_S = 5.0, 0.1
+
 
 class IngressApi:
     """Handler for the ingress route."""
 
     def __init__(self, ingress: IngressService) -> None:
         self._ingress = ingress
+        self._has_settled = False
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -23,6 +29,7 @@ class IngressApi:
     async def get_ingress(self, _: RouteRequest) -> IngressStatus:
         """List the published hostnames and ports with their health, and this node's ingress configuration."""
         ingress = self._ingress
+        await self._settle()
         return {
             "is_ingress": ingress.settings.is_on,
             "http_port": ingress.settings.http_port,
@@ -34,6 +41,13 @@ class IngressApi:
             "published": [self._shown(each) for each in await ingress.published()],
             "domains": [shown_domain(ingress, each) for each in ingress.domains.all()],
         }
+
+    async def _settle(self) -> None:
+        """Let the first request wait for the evidence, in place of reporting healthy services as down."""
+        with trio.move_on_after(SETTLE_S_MAX):
+            while not self._has_settled and any(map(_lacks_evidence, await self._ingress.published())):  # noqa: ASYNC110
+                await trio.sleep(SETTLE_POLL_S)
+        self._has_settled = True
 
     def _shown(self, each: Published) -> ShownPublication:
         domain = self._ingress.domain_of(each.key, each.owner)
@@ -60,6 +74,10 @@ class IngressApi:
         if not is_allowed(int(key), ingress.settings.port_ranges):
             return "the port is not in this node's node.ingress_tcp"
         return ingress.problems().get(f"tcp port {key}", "")
+
+
+def _lacks_evidence(each: Published) -> bool:
+    return each.well_count < sum(machine.reach.is_well for machine in each.machines)
 
 
 def shown_domain(ingress: IngressService, domain: Domain) -> ShownDomain:
