@@ -131,7 +131,10 @@ def _differences(service: ServiceRelease) -> Iterator[str]:
     if spec.serial_devices:
         yield f"the serial devices of {service.name} stay silent in a clone"
     if spec.nas_mounts:
-        yield f"{service.name} sees the files on its NAS as they are now"
+        yield (
+            f"{service.name} sees the files on its NAS as they are now. Only the clone's own kernel keeps it from changing "
+            "them, so take a snapshot there before you try an image that you do not trust"
+        )
     if spec.shares and not spec.is_app_vm:
         yield f"{service.name} sees the libraries among its host folders as they are now, and they keep its VM from sleeping"
 

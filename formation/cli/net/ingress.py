@@ -38,6 +38,10 @@ _LOOPBACK_ONLY = (
     "This node's ingress listens only on loopback, so other machines cannot reach it. "
     'Set node.public_address = "auto", and restart the node.'
 )
+_PRIVATE_SOURCE = (
+    "Requests can come from the ingress's private address, so a rule for the LAN must read X-Forwarded-For. "
+    "To admit only the LAN, add --private."
+)
 
 domain_group = new_group("Serve a domain over HTTPS without an open port.")
 group.add_typer(domain_group, name="domain")
@@ -141,6 +145,8 @@ def publish(
         cli.out.hint(f"Point its DNS record at an ingress node: {this}formation peer list --role ingress")
         if not is_here and not key.endswith(".internal"):
             cli.out.hint(f"To prove that you own the domain, add this record: {proof_name(key)} TXT {own_id(cli)}")
+    if hostname is not None and before is None and to.port and not (to.is_private or to.tells_client):
+        cli.out.hint(_PRIVATE_SOURCE)
     if node.get("is_loopback_only"):
         cli.out.hint(_LOOPBACK_ONLY)
 

@@ -13,11 +13,12 @@ from tests.unit.net.ingress.world import HOST, NEEDS_HAPROXY, exchange, free_por
 pytestmark = NEEDS_HAPROXY
 
 
-async def test_the_relay_learns_the_visitor_and_the_guest_gets_no_header(tmp_path):
-    async def tell_port(stream):
-        if (await read_message(stream)).startswith(b"GET "):
-            await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n%d" % stream.socket.getpeername()[1])
+async def tell_port(stream):
+    if (await read_message(stream)).startswith(b"GET "):
+        await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n%d" % stream.socket.getpeername()[1])
 
+
+async def test_the_relay_learns_the_visitor_and_the_guest_gets_no_header(tmp_path):
     async def source_ports():
         return [int((await exchange(await it.connect(to, source="127.0.0.9")))[-5:]) for to in (port, "http")]
 
@@ -54,3 +55,19 @@ async def test_other_tcp_routes_stay_direct_and_mask_only_the_internet(tmp_path)
                 with pytest.raises(trio.BrokenResourceError):
                     await client.do_handshake()
         assert (are_masked, it.visitors) == ([False, True] * 2, [])
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root has a network namespace to add an address to")
+@pytest.mark.xfail(
+    reason="apps believe X-Forwarded-For only from a private address", raises=pytest.RaisesGroup(AssertionError), strict=True
+)
+async def test_an_ordinary_http_route_masks_the_internet(tmp_path):
+    outside = "203.0.113.8"
+
+    async with world(tmp_path) as it, contextlib.AsyncExitStack() as stack:
+        await trio.run_process(("ip", "address", "add", outside, "dev", "lo"))
+        stack.push_async_callback(trio.run_process, ("ip", "address", "del", f"{outside}/32", "dev", "lo"))
+        it.table.hosts[HOST] = Route((await it.guest(tell_port),), (), False, HOST, masks_outside=True, source="127.0.0.1")
+        await it.apply()
+        source_port = int((await exchange(await it.connect("http", source=outside)))[-5:])
+    assert source_port >= 61_000
