@@ -39,6 +39,7 @@ REGRESSIONS = {
     "a repeated recovery replaces a volume of its first attempt": 30001041,
     "the outage has ended a VM of the survivor, which is about to restart": 30001075,
     "a service of the survivor is still booting at the end of a recovery": 7200027,
+    "a second up follows a release that waits for a lost machine": 8840040,
 }
 # Three nodes, with a failover and an update.
 REPLAYED_SEED = 1323

@@ -31,7 +31,7 @@ from formation.apps.planning.targets import target_of_release
 from formation.client.polling import poll
 from formation.client.trees.sealed_paths import without_paths
 from formation.core.app import REASON_LENGTH_MAX, AppRelease, Outcome
-from formation.core.errors import ConflictError, FormationError, NotFoundError, UsageError, error_from_code
+from formation.core.errors import ConflictError, FormationError, NotFoundError, UnavailableError, UsageError, error_from_code
 from formation.core.event.apps import AppConcluded
 from formation.core.model.workload.runs import RunOutcome
 from formation.core.own_names import own_name
@@ -44,6 +44,8 @@ RETURN_WAIT_S = 900.0
 # The same if nothing else is left to try.
 LAST_RETURN_WAIT_S = 30 * 24 * 3600.0
 RETURN_POLL_S = 5.0
+# A command without a timeout follows the longer wait for about one reboot.
+FOLLOWED_WAIT_S = 120.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,14 +233,21 @@ class Rollout:
 
     def _await_machines(self, observed: Observed, find_lost: Callable[[Observed], dict[str, str]], wait_s: float) -> Observed:
         """Give the machines of some services time to return, or their VMs to fail over."""
-        started_s = time.monotonic()
+        started_s, followed_s = time.monotonic(), self._request.timeout_s or FOLLOWED_WAIT_S
         while lost := (nodes := find_lost(observed)).keys() - self._request.options.untouched:
             failover_s = max((vm.spec.failover_s for vm in observed.members()), default=0)
-            if time.monotonic() - started_s > failover_s + wait_s:
+            waited_s = time.monotonic() - started_s - failover_s
+            if waited_s > wait_s:
                 break
-            self._report("waiting", "", f"{nodes[min(lost)]}, which is unreachable and has {min(lost)}", since_s=started_s)
+            awaited = f"{nodes[min(lost)]}, which is unreachable and has {min(lost)}"
+            if wait_s == LAST_RETURN_WAIT_S and waited_s > followed_s:
+                message = f"release {self._request.number} of {own_name(self._session.name)} waits for {awaited}"
+                hint = "it goes on by itself once that machine has returned; if the machine is lost, run formation recover"
+                self._turn.set_obstacle(UnavailableError(message, hint=hint))
+            self._report("waiting", "", awaited, since_s=started_s)
             time.sleep(RETURN_POLL_S)
             observed = next(poll(self._session.observe))
+        self._turn.set_obstacle(None)
         return observed
 
     def _plan(self, target: Target, observed: Observed, *, is_revert: bool = False) -> Plan:

@@ -12,11 +12,11 @@ import msgspec
 
 from formation.apps.engine.records import get_workflow
 from formation.client.keystore import Signer
-from formation.core.errors import STATE_REFUSALS, FormationError, QuorumError, UnavailableError
+from formation.core.errors import STATE_REFUSALS, DecodeError, FormationError, QuorumError, UnavailableError
 from formation.core.event import Event
 from formation.core.event.workflows import WorkflowEnded, WorkflowSaved
 from formation.core.model.workload.workflow import Workflow
-from formation.core.workflows.journal import Journal, pack, unpack
+from formation.core.workflows.journal import Journal, pack, read_journal, unpack
 
 if TYPE_CHECKING:
     from formation.apps.engine.progress import Reporter
@@ -30,6 +30,8 @@ TRANSIENT_ERRORS = (UnavailableError, QuorumError)
 RETRY_COUNT_MAX = 10
 # Well below the time after which a node takes over from a silent client.
 CLIENT_RENEWAL_S = 5.0
+
+_OBSTACLE_ENTRY = "obstacle"
 
 T = TypeVar("T")
 
@@ -62,6 +64,12 @@ class Conclusion(msgspec.Struct, frozen=True, kw_only=True):
     """Whether no command was left to show the error."""
 
 
+class _Obstacle(msgspec.Struct, frozen=True, kw_only=True):
+    turn: int
+    message: str
+    hint: str
+
+
 class Turn:
     """What a handler works with. This base class keeps nothing, and serves a cluster that has no workflows yet."""
 
@@ -85,6 +93,9 @@ class Turn:
 
     def beat(self) -> None:
         """Show that the runner is alive, if that is due."""
+
+    def set_obstacle(self, error: UnavailableError | None) -> None:
+        """Record why this turn may wait for days, so that the commands which follow it end. Every node can read the text."""
 
     def set_changing(self, is_changing: bool, *, allows_egress: bool = False) -> None:
         """Record whether a standing workflow is changing the live app, which gets no traffic meanwhile."""
@@ -115,6 +126,10 @@ class ClaimedTurn(Turn):
                 self._save()
             self._saved_s = time.monotonic()
 
+    def set_obstacle(self, error: UnavailableError | None) -> None:
+        """See `Turn`."""
+        self.journal.save(_OBSTACLE_ENTRY, error and _Obstacle(turn=self.workflow.turn, message=error.message, hint=error.hint))
+
     def set_changing(self, is_changing: bool, *, allows_egress: bool = False) -> None:
         """See `Turn`."""
         self._save(is_changing=is_changing, allows_egress=allows_egress)
@@ -135,6 +150,15 @@ class ClaimedTurn(Turn):
             if now is None or now.key != self.workflow.key:
                 raise TurnEnded from None
             raise
+
+
+def obstacle_of(workflow: Workflow) -> UnavailableError | None:
+    """Return what a workflow's present turn has passed to `Turn.set_obstacle`."""
+    try:
+        found = read_journal(workflow).load(_OBSTACLE_ENTRY, _Obstacle)
+    except DecodeError:
+        return None
+    return UnavailableError(found.message, hint=found.hint) if found is not None and found.turn == workflow.turn else None
 
 
 def _session(api: Client, signer: Signer, app: str) -> AppSession:

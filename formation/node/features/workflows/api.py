@@ -9,7 +9,7 @@ import msgspec
 import trio
 
 from formation.api.apps import GET_WORKFLOW_PROGRESS, LIST_WORKFLOWS, ShownWorkflows, WorkflowFailure, WorkflowProgress
-from formation.apps.engine.turn import Conclusion
+from formation.apps.engine.turn import Conclusion, obstacle_of
 from formation.apps.engine.workflows import FOLLOW_VERB
 from formation.core.codec import decode, encode
 from formation.core.errors import DeniedError, FormationError, UnavailableError
@@ -131,7 +131,7 @@ class WorkflowApi:
             reports.verdict, reports.is_verdict_seen = None, True
             return progress | {"state": "failed", "error": self._failure(workflow, verdict)}
         if workflow is not None and is_due:
-            error = (reports.stall if reports else None) or self._orphan_error(workflow)
+            error = (reports.stall if reports else None) or self._orphan_error(workflow) or obstacle_of(workflow)
             return progress | {"state": "stalled", "error": self._failure(workflow, error)} if error else progress
         has_concluded = workflow is not None and bool(workflow.result or workflow.is_active)
         if reports is not None and (has_concluded or reports.has_ended):
