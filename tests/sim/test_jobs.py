@@ -20,6 +20,7 @@ from formation.core.spec import Cordon, Desired, Restart, VolumeSpec
 from formation.node.features.guest.attach import RunLogRequest
 from formation.state.change_feed import Level
 from formation.vmm.guest.run_log import RunLog
+from formation.vmm.lifecycle.jobs import UNRECORDED_END
 from formation.vmm.lifecycle.observer import VmObserver
 from tests.sim.machines import InvariantError, cluster
 from tests.unit.node.nodes import NO_IMAGE, OTHER, USER, eventually, now_ms, requested
@@ -289,3 +290,19 @@ async def test_the_checker_catches_a_node_that_resumes_an_open_run(tmp_path, aut
     monkeypatch.setattr(VmObserver, "_may_boot_run", lambda _, record: record.status.job.open_run is not None)
     with pytest.raises(InvariantError, match="J2"):
         await suffer(tmp_path, [("cut_power", 3, 2)], voters=1)
+
+
+async def test_a_finished_job_is_not_shown_as_running_while_a_wrong_clock_blocks_its_result(tmp_path, autojump_clock):
+    async with job_cluster(tmp_path, JobSpec(), voters=2) as (nodes, boots, vm_id):
+        guest = await first_guest(boots)
+        await nodes.settle(vm_id)
+        holder = nodes.holder(vm_id)
+        nodes[holder].local.clock.ahead_s = -365 * 24 * 3600
+        guest.report_exit(0)
+        await trio.sleep(15)
+        assert nodes.record(vm_id).status.job.open_run is not None
+        for node in nodes.running.values():
+            assert node.vm_views.phase(node.state.view.vm(vm_id)) == ("stopping", UNRECORDED_END)
+        nodes[holder].local.clock.ahead_s = 0
+        await rest(nodes, vm_id)
+        assert has_completed(nodes.record(vm_id))

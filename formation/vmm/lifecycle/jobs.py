@@ -13,18 +13,20 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 import structlog
 import trio
 
 from formation.core.clock import NS_PER_MS
 from formation.core.errors import ConflictError, FormationError
-from formation.core.event import VmStopped
+from formation.core.event import VmStopped, VmStopping
 from formation.core.event.jobs import JobEnded, JobRemoved, JobStarted, VmExited
 from formation.core.files.os_errors import host_errors
 from formation.core.model.process import stop_timeout_s
 from formation.core.model.workload.runs import REASON_LENGTH_MAX, RunLogChunk, RunOutcome, upcoming_tick
 from formation.core.spec import Desired, VmRecord
+from formation.p2p.router.handlers import run_while
 from formation.state.change_feed import Level
 from formation.state.machine.jobs import removal_time_ms
 from formation.vmm.containers.handle import Container
@@ -50,6 +52,9 @@ ADOPTED_GRACE_S = 20.0
 ADMISSION_PAUSE_S = 5.0
 # A removal that is void or lost is repeated after this long.
 REMOVAL_PAUSE_S = 60.0
+# With a quorum, the end of a run is final within a second. Without a final order, only a commutative status can show it.
+RECORDING_S_MAX = 2.0
+UNRECORDED_END = "its run has ended, and the cluster has not recorded the result yet"
 _OUTCOMES = {Cause.SERVICE_EXITED: RunOutcome.EXITED, Cause.BOOT_FAILED: RunOutcome.FAILED}
 
 
@@ -83,12 +88,20 @@ class JobRunner:
         event = self.note_end(record.vm_id, run.number, *self._explain_end(record))
         runtime.job.permitted_run, runtime.failure = 0, Failure()
         runtime.note_reported(ReportedStatus.UNDER_WAY, generation=record.spec.generation)
+        write = partial(self._state.append_event, event, record.vm_id, level=Level.FINAL)
         try:
-            await self._state.append_event(event, record.vm_id, level=Level.FINAL)
+            await run_while(write, partial(self._show_unrecorded_end, record))
         except ConflictError:
             # `report_exit`, or an earlier process of this node, may have closed it already.
             if (now := self._state.view.vm(record.vm_id)) is not None and now.status.job.open_run == run:
                 raise
+
+    async def _show_unrecorded_end(self, record: VmRecord) -> None:
+        """Correct the status if the end of a run is slow to become final, as with a wrong clock. Runs until cancelled."""
+        await trio.sleep(RECORDING_S_MAX)
+        with suppress(FormationError):
+            self._reporter.report_nowait(VmStopping(**status_fields(record), reason=UNRECORDED_END), record.vm_id)
+        await trio.sleep_forever()
 
     def _explain_end(self, record: VmRecord) -> tuple[RunOutcome, str]:
         runtime, run = self._observer.runtime(record.vm_id), record.status.job.runs[-1]
