@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import trio
+from structlog.testing import capture_logs
 from trio.abc import Clock
 
 from formation import __version__
@@ -665,3 +666,38 @@ async def test_a_job_moves_to_another_cpu_when_its_run_has_ended(tmp_path, autoj
         assert not on.guest.has_ended
         on.guest.crash(POWERED_OFF)
         await eventually(lambda: on.nodes.holder(on.vm_id) != on.source, 120)
+
+
+@pytest.mark.parametrize("restarted", ["source", "target"])
+async def test_a_move_waits_for_a_node_that_has_just_restarted(tmp_path, autojump_clock, restarted):
+    async def connect_soon(nodes):
+        await trio.sleep(0.5)
+        nodes.partition()
+
+    async with cluster(tmp_path) as nodes:
+        vm_id = await nodes.run_vm(failover_s=0)
+        source = nodes.holder(vm_id)
+        target = next(index for index in nodes.running if index != source)
+        absent = source if restarted == "source" else target
+        await nodes.kill(absent)
+        nodes.partition(absent)
+        await nodes.boot_machines(absent)
+        await trio.sleep(2)
+        nodes._nursery.start_soon(connect_soon, nodes)
+        target_id = nodes.keys[target].node_id
+        assert not nodes[source].local.liveness.is_live(target_id)
+        assert await nodes[source].vmm.move_vm(vm_id, target_id) == target_id
+
+
+async def test_a_round_of_copying_just_after_a_move_is_no_failure(tmp_path, autojump_clock):
+    async with cluster(tmp_path) as nodes:
+        vm_id = await copied_vm(nodes, every_s=5)
+        source = nodes[nodes.holder(vm_id)].vmm
+        job = source.copies.copier._entries[vm_id].job
+        with capture_logs() as logs:
+            await source.move_vm(vm_id)
+            for _ in range(20):
+                job.wake()
+                await trio.sleep(0.01)
+        assert {each["event"] for each in logs if each["event"] in ("copy.failed", "copy.interrupted")} == {"copy.interrupted"}
+        assert source.copies.copier.statistics.failure_count == 0

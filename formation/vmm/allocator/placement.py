@@ -65,6 +65,9 @@ ABSENCE_SAMPLE_S = 1.0
 ABSENCE_SAMPLE_S_MIN = 0.02
 # A full disk is intact, so a VM rather waits for space than starts from a copy that is late by more than this.
 STRANDED_LAG_S_MAX = 120
+# A node that restarts is connected to the others again within this time.
+RECONNECT_S = 10.0
+_RECONNECT_POLL_S = 0.1
 OTHER_HYPERVISOR_LABEL = "other-hypervisor"
 """The node label that advertises `Capabilities.other`."""
 
@@ -228,6 +231,17 @@ class Placer:
         if record is not None and (why := self._data_blocker(record)):
             decision = Decision(node_id=None, why=why)
         return decision, verdicts(spec.reserved(needs), nodes=nodes, promises=promises, wants=wants)
+
+    async def await_targets(self, to: str) -> None:
+        """Wait for the targets of a move that may be about to connect, after their restart or this node's. See `pick`."""
+
+        def is_awaited(node: NodeRecord) -> bool:
+            is_target = bool(node.hypervisor) and to in ("", node.node_id)
+            return is_target and not self.is_up(node.node_id) and self.silent_s(NodeId(node.node_id)) < RECONNECT_S
+
+        with trio.move_on_after(RECONNECT_S):
+            while any(map(is_awaited, self.state.view.nodes())):  # noqa: ASYNC110 - a short, bounded wait
+                await trio.sleep(_RECONNECT_POLL_S)
 
     def pick(self, record: VmRecord, to: str, *, without: Collection[str] = (), restarts: bool = False) -> NodeRecord:
         """Choose a migration target: node `to`, or the allocator's choice if `to` is empty. Raises `ConflictError`.

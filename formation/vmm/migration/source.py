@@ -138,6 +138,8 @@ class Migration:
     copies: Copies
     secrets: SecretStore
     pick: Pick
+    await_targets: Callable[[str], Awaitable[None]]
+    """See `Placer.await_targets`."""
 
     def __post_init__(self) -> None:
         self._limiter = trio.CapacityLimiter(SEND_COUNT_MAX)
@@ -264,6 +266,7 @@ class Migration:
     async def _drain(self, record: VmRecord, vm: BootedVm, attempts: Attempts, shut_down: ShutDown) -> None:
         """Send a guest to a node on which it can continue, or else move the VM with a restart."""
         vm_id, rejections = record.vm_id, attempts.live_rejections
+        await self.await_targets("")
         try:
             to = await choose_live_target(self.streams, attempts.pick, record, vm, to="", rejections=rejections)
         except NoLiveTargetError as exc:

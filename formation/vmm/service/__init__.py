@@ -175,6 +175,7 @@ class VmmService:
           ConflictError: the VM is not here, cannot migrate, or fits on no other node.
           FormationError: the migration failed, and the VM stays here.
         """
+        await self.context.placer.await_targets(to)
         vm_id = self.guests.enclosing_id(vm_id)
         record = self.context.state.view.vm(vm_id)
         if (

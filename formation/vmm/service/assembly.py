@@ -249,6 +249,7 @@ def _build_migration(
         copies=copies,
         secrets=basis.secrets,
         pick=placer.pick,
+        await_targets=placer.await_targets,
     )
     target = MigrationTarget(
         node_id=basis.node_id,

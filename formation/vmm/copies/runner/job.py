@@ -255,6 +255,10 @@ class CopyJob:
             log.debug("copy.interrupted", vm_id=self.vm_id, reason=exc.message)
             self.cadence.note_failure(trio.current_time())
         except FormationError as exc:
+            if self._have_disks_left():
+                log.debug("copy.interrupted", vm_id=self.vm_id, reason=exc.message)
+                self.fail_requests(exc)
+                return
             if exc.message != self.problem:
                 log.warning("copy.failed", vm_id=self.vm_id, error=exc.message)
             self.problem = exc.message
@@ -266,6 +270,14 @@ class CopyJob:
         else:
             self.problem = ""
             self.cadence.note_success()
+
+    def _have_disks_left(self) -> bool:
+        """Whether the VM has moved, was deleted or has other disks, so that this job is about to be cancelled."""
+        try:
+            self.current()
+        except FormationError as exc:
+            return isinstance(exc, ConflictError)
+        return False
 
     async def _round(self, delivery: Delivery, nursery: trio.Nursery) -> None:
         record = self.current()
