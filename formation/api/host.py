@@ -73,6 +73,14 @@ class OwnedNodes(TypedDict):
     nodes: list[str]
 
 
+class HouseholdMember(TypedDict):
+    """An account that owns the node, or has made a change through its unix socket."""
+
+    account: str
+    handle: str
+    is_owner: bool
+
+
 class ShownDestination(TypedDict):
     """A destination of notifications."""
 
@@ -116,6 +124,8 @@ GET_SHARING = Operation("GET", "/v1/sharing", ShownPolicy)
 CHANGE_ACCESS = Operation("POST", "/v1/sharing/accounts", ShownPolicy)
 # The node's limits for waiting until a VM is ready and for migrating it, plus a margin.
 EVICT_VM = Operation("POST", "/v1/sharing/evictions", EvictionResult, timeout_s=4500.0)
+LIST_HOUSEHOLD = Operation("GET", "/v1/household", list[HouseholdMember])
+FORGET_ACCOUNT = Operation("POST", "/v1/household/{ref}/remove", list[HouseholdMember])
 CLAIM_NODE = Operation("POST", "/v1/owners", OwnedNodes)
 SET_LOGINS = Operation("POST", "/v1/owners/{ref}/logins", OwnedNodes)
 LIST_DESTINATIONS = Operation("GET", "/v1/notifications/{ref}", ShownDestinations)

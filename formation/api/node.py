@@ -214,6 +214,8 @@ class Accepted(TypedDict):
     """Id of the affected object; for a VM request, the new VM's id."""
     trace_id: str
     token: Token
+    overridden_at_ms: NotRequired[int]
+    """The value has a write that is dated later, at this time. To replace that, sign the intent again with a later time."""
 
 
 GET_STATUS = Operation("GET", "/v1/status", Status)

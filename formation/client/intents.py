@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING
 
 from formation.api.accounts import GET_VALUE
 from formation.api.node import GET_STATUS, Accepted
-from formation.core.errors import NotFoundError, UnavailableError, UsageError
+from formation.core.errors import NotFoundError, QuorumError, UnavailableError, UsageError
+from formation.core.units import format_duration
 
 if TYPE_CHECKING:
     from formation.client.keystore import Signer
@@ -78,7 +79,7 @@ class Account:
         Raises:
           FormationError: the intent was rejected, or no quorum was reached in time.
         """
-        return submit_with_retry(self.api, self.sign(event, object_id))["object_id"]
+        return sign_and_submit(self.api, self.signer, self.network_id, event, object_id)
 
     def put(self, key: str, value: bytes | None) -> None:
         """Write one of the account's values, or remove it."""
@@ -156,14 +157,29 @@ def submit_with_retry(client: Client, intent: SignedIntent) -> Accepted:
 
 
 def sign_and_submit(client: Client, signer: Signer, network_id: NetworkId, event: Event, object_id: str = "") -> str:
-    """Sign an event as an intent, submit it as `submit_with_retry` does, and return its object's id."""
-    return submit_with_retry(client, _sign_event(client, signer, network_id, event, object_id))["object_id"]
+    """Sign an event as an intent, submit it as `submit_with_retry` does, and return its object's id.
+
+    A value that loses to a write with a later date is written once more, dated after it. That covers every write which was
+    acknowledged before this call, and either order is right for the others.
+    """
+    accepted = submit_with_retry(client, _sign_event(client, signer, network_id, event, object_id))
+    if later_ms := accepted.get("overridden_at_ms", 0):
+        if (lead_ms := later_ms - now_ms()) >= LEAD_MS_MAX:
+            raise QuorumError(
+                f"nothing was written: an earlier write is dated {format_duration(lead_ms / _MS_PER_S)} ahead of this "
+                "machine's clock",
+                hint="set the wrong clock, for example with `timedatectl set-ntp true`, and try again",
+            )
+        submit_with_retry(client, _sign_event(client, signer, network_id, event, object_id, after_ms=later_ms))
+    return accepted["object_id"]
 
 
-def _sign_event(client: Client, signer: Signer, network_id: NetworkId, event: Event, object_id: str) -> SignedIntent:
+def _sign_event(
+    client: Client, signer: Signer, network_id: NetworkId, event: Event, object_id: str, *, after_ms: int = 0
+) -> SignedIntent:
     from formation.core.event import event_body
 
-    body, after_ms = event_body(event), client.latest_intent_ms.get(signer.account_id, 0)
+    body, after_ms = event_body(event), after_ms or client.latest_intent_ms.get(signer.account_id, 0)
     return build_signed_intent(signer, network_id, verb=event.verb, body=body, object_id=object_id, after_ms=after_ms)
 
 

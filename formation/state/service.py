@@ -30,14 +30,14 @@ from formation.core.errors import (
     UnavailableError,
     UsageError,
 )
-from formation.core.event import EVENT_BY_VERB, CheckpointWanted, Event, Topic
+from formation.core.event import EVENT_BY_VERB, CheckpointWanted, Event, Topic, ValuePut
 from formation.core.ids import NodeId
 from formation.core.intent import SignedIntent
 from formation.core.manifest import Manifest
 from formation.p2p.service import Offence, P2pService
 from formation.state.change_feed import EVERYTHING, Change, ChangeFilter, Cursor, Feed, Gap, Level
 from formation.state.driver.broadcast import Broadcaster
-from formation.state.driver.checks import WriteChecks
+from formation.state.driver.checks import WriteChecks, later_write_ms
 from formation.state.driver.clocks import ClockWatch
 from formation.state.driver.held_ack import HeldAck
 from formation.state.driver.report import status_of
@@ -154,7 +154,7 @@ class StateService:
             clock=clock,
             replica=lambda: self.replica,
             make_height=partial(self.append_event, CheckpointWanted(), "checkpoint", level=Level.FINAL),
-            tick=self._tick,
+            tick=lambda: self._timers.add(clock.now_ns()),
         )
         self._waiters = LevelWaiters(lambda: self.replica)
         self._broadcaster = Broadcaster(key, p2p, lambda: self.replica, self._take_frame)
@@ -225,7 +225,7 @@ class StateService:
                 nursery.start_soon(self._syncer.run)
                 # Only the tasks that never change the replica are safe to restart.
                 nursery.start_soon(supervise, "cluster identity check", self.lineage.run)
-                nursery.start_soon(self.clocks.run)
+                nursery.start_soon(supervise, "clock comparison", self.clocks.run)
                 if (
                     self._manifest.predecessor is not None
                     and self.replica.voter is not None
@@ -291,6 +291,12 @@ class StateService:
     def has_acted(self, signed: SignedIntent) -> bool:
         """Whether the intent has already taken effect in this node's final state."""
         return self.replica.state.intents.has_acted(signed.digest)
+
+    def overriding_ms(self, signed: SignedIntent) -> int:
+        """Return the time of the write to which a value's final intent has lost; 0 if it has not, or writes no value."""
+        if signed.intent.verb != ValuePut.verb:
+            return 0
+        return later_write_ms(self.replica.state.final_cell(ValuePut.record, signed.intent.object_id), signed)
 
     def _was_carried(self, digest: bytes) -> bool:
         return any(op.digest == digest for _, entry in self.newest_blocks() for op in self.replica.judged(entry))

@@ -1,6 +1,6 @@
 """Whole nodes whose clocks are wrong by hours or years, and are then corrected."""
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 
 import pytest
 import trio
@@ -246,3 +246,17 @@ def test_a_client_whose_clock_is_ahead_costs_no_later_write():
 @given(st.text("a=, 19-²٣"))
 def test_a_malformed_list_of_times_hides_no_valid_item(text):
     assert parse_times_ms(f"{text}, own=7")["own"] == 7
+
+
+@pytest.mark.parametrize(("behind_s", "is_written"), [(2, True), (45, False)])
+def test_a_slow_client_loses_no_write_to_one_through_another_node(behind_s, is_written):
+    async def story(world, user):
+        await world.found()
+        terminal = user._terminal
+        await terminal.run(lambda cloud: cloud.put("colour", b"red"), 0)
+        terminal.time = lambda: terminal.time_ns() / 1e9 - behind_s
+        with nullcontext() if is_written else pytest.raises(QuorumError, match=r"nothing was written.*machine's clock"):
+            await terminal.run(lambda cloud: cloud.put("colour", b"blue"), 1)
+        assert world[1].state.view.value(USER.account_id, "colour").value == (b"blue" if is_written else b"red")
+
+    play_story(story, node_count=2)

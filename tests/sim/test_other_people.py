@@ -16,6 +16,7 @@ from formation.node.features.notifications.notifier import Destination
 from formation.node.http.caller import LOCAL, Caller, with_caller
 from formation.node.owner.household import Household
 from formation.vmm.devices.folders.offers import Offer
+from tests.sim.command_line import CommandLine
 from tests.sim.nodes.inbox import claim
 from tests.sim.nodes.plan import APP, Plan
 from tests.sim.nodes.run import run
@@ -163,3 +164,33 @@ async def test_an_account_that_could_not_be_saved_is_saved_at_its_next_use(tmp_p
     directory.mkdir()
     await household.note_use(OTHER.account_id)
     assert Household(directory, owners, ()).includes(OTHER.account_id)
+
+
+@pytest.mark.parametrize("is_owner", [False, True])
+def test_a_forgotten_account_loses_its_rights_for_good(monkeypatch, is_owner):
+    async def story(world, user):
+        cli, guest = CommandLine(user._terminal, monkeypatch), OTHER.account_id
+        assert (await cli.run("value put colour red", key=OTHER))[0] == 0
+        if is_owner:
+            await claim(world[0], OTHER)
+            await trio.sleep(10)
+            assert world.node_ids[0] in world[1].owners.nodes(guest)
+            status, _, messages = await cli.run(f"node forget {guest}")
+            assert (status, "--yes" in messages) == (2, True)
+        listed = json.loads((await cli.run("node accounts -o json"))[1])
+        assert [(row["account"], row["is_owner"]) for row in listed] == [(USER.account_id, True), (guest, is_owner)]
+
+        status, _, messages = await cli.run(f"node forget {guest} --yes")
+        assert status == 0, messages
+        assert not world[0].local.household.includes(guest)
+        await world.kill(0)
+        await world.boot_machines(0)
+        await trio.sleep(40)
+        assert world[0].local.household.local_accounts() == [USER.account_id]
+        assert not world[0].local.household.includes(guest)
+        assert world[1].owners.nodes(guest) == [world.node_ids[1]]
+        assert (await cli.run(f"node forget {guest}"))[0] == 5
+        status, _, messages = await cli.run(f"node forget {USER.account_id} --yes")
+        assert (status, "the only owner" in messages) == (6, True)
+
+    play(story, monkeypatch)

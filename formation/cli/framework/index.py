@@ -92,7 +92,7 @@ SECTIONS = {
     "Nodes and clusters": {
         "init": _entry("Set up keys, configuration and cluster.", "init"),
         "join": _entry("Join a cluster with an invitation.", "cluster.join"),
-        "node": _entry("Run a node, or inspect nodes.", "node.command node.install node.show node.sharing"),
+        "node": _entry("Run a node, or inspect nodes.", "node.command node.install node.show node.sharing node.household"),
         "config": _entry("Show this machine's settings.", "node.config"),
         "cordon": _entry("Stop placing VMs on this node.", "node.cordon"),
         "uncordon": _entry("Resume placing VMs on this node.", "node.cordon"),

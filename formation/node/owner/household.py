@@ -14,7 +14,8 @@ from pathlib import Path
 
 import trio
 
-from formation.core.files.atomic_write import replace_durably
+from formation.core.errors import HostError
+from formation.core.files.atomic_write import disk_errors, replace_durably
 from formation.core.files.formats import UnreadableFileError, encode_file, read_list
 from formation.node.owner.problem import Problem
 from formation.node.owner.settings import OwnerSettings
@@ -45,8 +46,12 @@ class Household:
         owners = self._owners.accounts()
         return not owners or account in owners or account in self._operators or account in self._used
 
+    def local_accounts(self) -> list[str]:
+        """Return the accounts that own this node, and then those that have been used on its unix socket."""
+        return list(dict.fromkeys((*self._owners.accounts(), *self._used)))
+
     def has_local_access(self, account: str) -> bool:
-        """Whether an account owns this node, or has been used on its unix socket."""
+        """Whether an account is one of `local_accounts`."""
         return account in self._owners.accounts() or account in self._used
 
     def shows(self, problem: Problem, viewer: str) -> bool:
@@ -60,11 +65,18 @@ class Household:
         if account not in self._used and account not in self._owners.accounts():
             self._used, self._is_saved = [*self._used, account][-USED_COUNT_MAX:], False
         if not self._is_saved:
-            await self._save()
+            with suppress(HostError):
+                await self._save()
 
-    async def _save(self) -> None:
+    async def forget(self, account: str) -> None:
+        """Remove an account from `local_accounts`. Raises `HostError` if that would not outlast a restart."""
+        await self._save(without=account)
+        await self._owners.disown(account)
+
+    async def _save(self, *, without: str = "") -> None:
         async with self._lock:
-            used = self._used
-            with suppress(OSError):
+            used = [each for each in self._used if each != without]
+            with disk_errors(self._path):
                 await trio.to_thread.run_sync(partial(replace_durably, self._path, encode_file({"accounts": used}), mode=0o600))
-                self._is_saved = used == self._used
+            self._used = [each for each in self._used if each != without]
+            self._is_saved = used == self._used

@@ -64,7 +64,7 @@ class OwnerSettings:
     """Small secret documents, by account, kind and name."""
 
     def __init__(self, data_dir: Path, *, node_id: NodeId, state: StateService, p2p: P2pService) -> None:
-        self._path, self.node_id = data_dir / FILE_NAME, node_id
+        self._path, self._first_path, self.node_id = data_dir / FILE_NAME, data_dir / OWNERSHIP_FILE_NAME, node_id
         self._state, self._p2p = state, p2p
         self._owners: dict[str, _Owner] = {}
         self._lock = trio.Lock()
@@ -81,7 +81,7 @@ class OwnerSettings:
             self._unreadable = exc
         # This file holds nothing that the next `claim` does not replace.
         with contextlib.suppress(UnreadableFileError):
-            if first := read_file(data_dir / OWNERSHIP_FILE_NAME, Ownership, fix=""):
+            if first := read_file(self._first_path, Ownership, fix=""):
                 known = self._owners.setdefault(first.account, _Owner(ownership=first))
                 if not known.ownership.is_for(node_id):
                     self._owners[first.account] = replace(known, ownership=first)
@@ -116,15 +116,15 @@ class OwnerSettings:
 
     def nodes(self, account: str) -> list[NodeId]:
         """Return this node and the other members that an owner is known to own, sorted by id."""
-        return sorted({self.node_id, *map(NodeId, filter(self._state.view.may_write, self._owners[account].peers))})
+        return sorted({self.node_id, *map(NodeId, filter(self._state.view.may_write, self.verified_peers(account)))})
 
     def verified_peers(self, account: str) -> frozenset[str]:
         """Return the other nodes that have proved to be an owner's, also those that have left the cluster since."""
-        return self._owners[account].peers
+        return self._owners[account].peers if account in self._owners else frozenset()
 
     def ownership(self, account: str) -> Ownership:
         """Return the proof that an owner owns this node."""
-        return self._owners[account].ownership
+        return self._owner(account).ownership
 
     def nodes_behind(self, account: str) -> list[NodeId]:
         """Return the owner's nodes that have not confirmed the current settings."""
@@ -154,14 +154,30 @@ class OwnerSettings:
         await self._sync(account)
         await self._save()
 
+    async def disown(self, account: str) -> None:
+        """End an account's ownership, and delete its settings here. Its other nodes keep theirs. Raises `HostError`."""
+        async with self._lock:
+            if account not in self._owners:
+                return
+            owners = {each: owner for each, owner in self._owners.items() if each != account}
+            with trio.CancelScope(shield=True):
+                # Otherwise the next start would restore the first owner. Only this file may have that one's proof.
+                await self._write(self._owners)
+                with disk_errors(self._first_path):
+                    await trio.Path(self._first_path).unlink(missing_ok=True)
+                await self._write(owners)
+            self._owners = owners
+        self.on_change()
+
     async def put(self, account: str, kind: Kind, name: str, value: bytes | None) -> None:
         """Store an owner's document durably, or remove it with None, and pass that on to the owner's reachable nodes.
 
         Raises:
           UsageError, HostError: a limit is exceeded, or the write failed. Nothing has changed.
+          DeniedError: the account has just been forgotten.
         """
         async with self._lock:
-            owner = self._owners[account]
+            owner = self._owner(account)
             owners = self._owners | {account: replace(owner, entries=written(owner.entries, str(kind), {name: value}))}
             with trio.CancelScope(shield=True):
                 await self._write(owners)
@@ -172,8 +188,8 @@ class OwnerSettings:
     async def note(self, account: str, kind: Kind, changes: Mapping[str, bytes | None]) -> None:
         """Like `put`, but on a full disk the changes take effect anyway, and are saved later."""
         async with self._lock:
-            owner = self._owners[account]
-            self._owners[account] = replace(owner, entries=written(owner.entries, str(kind), changes))
+            if (owner := self._owners.get(account)) is not None:
+                self._owners[account] = replace(owner, entries=written(owner.entries, str(kind), changes))
         await self._save()
         await self._sync(account)
 
@@ -183,14 +199,22 @@ class OwnerSettings:
             await trio.sleep(POLL_S)
             for account in self.accounts():
                 # Even without settings, the owner's nodes must know each other, to route the ports of its apps.
-                await self._sync(account, dial=self._owners[account].peers)
+                await self._sync(account, dial=self.verified_peers(account))
             await self._save()
+
+    def _owner(self, account: str) -> _Owner:
+        """An owner can be forgotten at any wait."""
+        if (owner := self._owners.get(account)) is None:
+            raise DeniedError("the account does not own this node", hint="formation node accounts")
+        return owner
 
     def _on_peer(self, node_id: NodeId, _is_up: bool) -> None:
         self._seen.pop(node_id, None)
         self._retry_s.pop(node_id, None)
 
     async def _sync(self, account: str, *, dial: frozenset[str] = frozenset()) -> None:
+        if account not in self._owners:
+            return
         now_s, entries = trio.current_time(), self._owners[account].entries
         async with trio.open_nursery() as nursery:
             for peer in map(NodeId, self._state.view.member_ids()):
@@ -218,7 +242,7 @@ class OwnerSettings:
             return
         self._seen.setdefault(peer, {})[account] = None
         async with self._lock:
-            self._owners[account] = replace(self._owners[account], peers=self._owners[account].peers - {peer})
+            self._owners[account] = replace(self._owner(account), peers=self.verified_peers(account) - {peer})
 
     async def _serve(self, caller: NodeId, payload: bytes) -> bytes:
         if not self._state.view.may_write(caller):
@@ -231,15 +255,15 @@ class OwnerSettings:
         return self._message(account, caller)
 
     def _message(self, account: str, peer: NodeId) -> bytes:
-        owner = self._owners[account]
+        owner = self._owner(account)
         return encode(Exchange(ownership=owner.ownership, entries=owner.entries if peer in self.nodes(account) else ()))
 
     async def _accept(self, account: str, peer: NodeId, message: Exchange) -> None:
-        is_owned = peer in self._owners[account].peers or self.is_valid(message.ownership, peer)
+        is_owned = peer in self.verified_peers(account) or self.is_valid(message.ownership, peer)
         if message.ownership.account != account or not is_owned or not self._state.view.may_write(peer):
             raise DeniedError("the account has not claimed that node", hint="run formation notify list on it")
         async with self._lock:
-            owner = self._owners[account]
+            owner = self._owner(account)
             entries = merged((*owner.entries, *message.entries))
             if len(encode(entries)) > MESSAGE_SIZE_MAX_BYTES:
                 raise UsageError("the account's settings are too large", hint="remove some")

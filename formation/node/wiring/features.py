@@ -71,7 +71,7 @@ def list_features(node: Node) -> list[Feature]:
         points_feature(local, vmm.copies, vmm.disks, pack, imports),
         backup_targets_feature(local, node.targets, vmm.copies, vmm.disks, vmm.folders, pack, imports, advertiser),
         membership_feature(local, key, advertiser, survey, vmm.why, vmm.disks),
-        sharing_feature(local, vmm, advertiser),
+        sharing_feature(local, vmm, advertiser, owners),
         access_feature(local, owners, net, network.lan, routed, vmm.context.hypervisor, advertiser),
         ingress_feature(local, ingress, ingress_api, network.rotation, owners),
         home_address_feature(local, routed, node.home_addresses),

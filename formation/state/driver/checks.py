@@ -64,7 +64,7 @@ class WriteChecks:
         ahead_ms = hlc_ms(replica.lanes.next_hlc(now_ms * NS_PER_MS))
         if is_timely(signed.intent, at_ms=ahead_ms):
             cell = replica.state.final_cell(event.record, object_id) if isinstance(event, ValuePut | VmDesired) else None
-            if (ahead_ms := _later_write_ms(cell, signed)) <= now_ms + STEP_MS_MIN:
+            if (ahead_ms := later_write_ms(cell, signed)) <= now_ms + STEP_MS_MIN:
                 return
         raise QuorumError(
             f"nothing was written: an earlier write is dated {format_duration((ahead_ms - now_ms) / 1000)} ahead of this "
@@ -134,7 +134,7 @@ class WriteChecks:
         return event.topic, event_op(event, request.object_id)
 
 
-def _later_write_ms(cell: ObjectState | None, signed: SignedIntent) -> int:
+def later_write_ms(cell: ObjectState | None, signed: SignedIntent) -> int:
     """Return the time of the write to a value or a VM's generation to which an intent would lose; 0: there is none."""
     if cell is None:
         return 0
@@ -151,7 +151,7 @@ def _check_order(replica: Replica, signed: SignedIntent, event: VmDesired, vm_id
     vm, cell = replica.view.vm(vm_id, Level.CERTIFIED), replica.state.cell(event.record, vm_id)
     if vm is None or event.generation <= vm.spec.generation:
         return
-    if later_ms := _later_write_ms(cell, signed):
+    if later_ms := later_write_ms(cell, signed):
         ahead = format_duration((later_ms - signed.intent.created_ms) / 1000)
         raise QuorumError(
             f"nothing was written: the last request for {vm.spec.name} is dated {ahead} after this one",

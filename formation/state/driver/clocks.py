@@ -59,7 +59,7 @@ class ClockWatch:
     make_height: Callable[[], Awaitable[object]]
     """Writes an operation, and waits until it is final."""
     tick: Callable[[], None]
-    """Lets the replica retry the blocks that it holds."""
+    """Has another task retry the blocks that the replica holds, so that an error here cannot leave it half changed."""
 
     def __post_init__(self) -> None:
         self._readings: dict[NodeId, tuple[float, float]] = {}

@@ -15,7 +15,7 @@ class InjectedError(Exception):
 
 def is_vital(key):
     service, place = key
-    return service == VITAL and not place.startswith(("Lineage.", "Broadcaster.", "HeldAck."))
+    return service == VITAL and not place.startswith(("Lineage.", "Broadcaster.", "HeldAck.", "ClockWatch."))
 
 
 def is_injected(error):

@@ -122,14 +122,18 @@ class RecordsApi:
         if request.is_own_client and not Capability.PRIVATE_ROUTES.is_in(request.client_version):
             self._keep_private(signed)
         is_skipped = self._older_steps.is_needless if request.needs_older_form else None
+        is_repeated = self._local.state.has_acted(signed)
         accepted = await self._submitter.submit_parsed(signed, is_skipped=is_skipped)
         if request.is_local:
             await self._local.household.note_use(signed.account_id)
-        return {
+        shown: Accepted = {
             "object_id": accepted.object_id,
             "trace_id": accepted.trace_id,
             "token": {"lane": accepted.lane, "seq": accepted.seq},
         }
+        if not is_repeated and (overriding_ms := self._local.state.overriding_ms(signed)):
+            shown["overridden_at_ms"] = overriding_ms
+        return shown
 
     def _keep_private(self, signed: SignedIntent) -> None:
         """An older client cannot read a private claim, and would replace it with a public one without saying so."""
