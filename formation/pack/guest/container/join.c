@@ -41,7 +41,8 @@ bool join_container(bool is_privileged) {
     /* A path through /proc/self/fd must not lead back to the sub-guest. */
     close_from(3);
     reopen_terminal();
-    return !steps || !syscall(SYS_seccomp, SET_FILTER, SPECULATION_ALLOWED, &filter);
+    /* The filter denies the calls whose capabilities the service lacks, such as `mount`. */
+    return is_privileged || !steps || !syscall(SYS_seccomp, SET_FILTER, SPECULATION_ALLOWED, &filter);
 }
 
 void disarm(void) {
