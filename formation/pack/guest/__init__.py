@@ -8,7 +8,8 @@
 | `net/bpf/assembler.c` | assembles the BPF programs of the other files, whose jumps name labels |
 | `setup/cache.c` | `agent cache`: gives unused page cache back to the host; see also `memory` |
 | `setup/template.c` | `agent template`: waits to be saved as a template; gives a clone its randomness and configuration |
-| `setup/prepare.c` | /dev, kernel settings and /etc/hosts as a container runtime sets them up |
+| `setup/prepare.c` | /dev and /etc/hosts as a container runtime sets them up |
+| `setup/settings.c` | the kernel settings that services expect of their host |
 | `setup/container.c` | resource limits; /.dockerenv and /sys/fs/cgroup if the file `/formation/image/container` exists |
 | `setup/options.c`, `setup/files.c` | `agent options`: sysctls, tmpfs, private files and a read-only root |
 | `setup/copied.c`, `setup/copied_tree.c` | `agent copied`: files from the owner's machine, mounted over the image's |

@@ -293,6 +293,8 @@ const char *enter_one_off_root(const char *directory, const char *workdir, char 
 int await_ready(void);
 /* setup/prepare.c: `agent prepare HOME` sets up /dev, kernel settings, /etc/hosts and the name server. */
 int prepare_root(void);
+/* setup/settings.c: set the kernel's limits, as far as they belong to this guest or container. */
+void apply_kernel_settings(void);
 /* setup/copied.c: `agent copied HOME VERB` mounts the files that were copied from the owner's machine. */
 int manage_copied(const char *verb);
 /* setup/shares.c: `agent shares HOME` mounts the host's directories. */

@@ -45,6 +45,8 @@ enum {
     /* A container that is killed this soon after one of its processes ran out of memory has ended because of that. */
     OOM_CAUSE_MS = 3000,
     OPEN_FILE_COUNT_MAX = 1024 * 1024,
+    /* Timers count too. The kernel's default follows the memory at boot, and is this with 16 GiB. */
+    PENDING_SIGNAL_COUNT_MAX = 64 * 1024,
     /* A little longer than log.c takes to give up. */
     FLUSH_TIMEOUT_MS = 6000,
     REAP_TIMEOUT_MS = 2000,
@@ -353,6 +355,7 @@ int supervise(void) {
     if (!is_app_vm() && !is_on_host()) redirect_watches();
     open_descriptors();
     setrlimit(RLIMIT_NOFILE, &(struct rlimit){OPEN_FILE_COUNT_MAX, OPEN_FILE_COUNT_MAX});
+    if (!is_on_host()) setrlimit(RLIMIT_SIGPENDING, &(struct rlimit){PENDING_SIGNAL_COUNT_MAX, PENDING_SIGNAL_COUNT_MAX});
     gethostname(hostname, sizeof hostname - 1);
     read_restart_policy();
     if (!is_job && (is_container || !is_on_host())) dprintf(output, "formation: %s: press Enter for a shell\n", hostname);

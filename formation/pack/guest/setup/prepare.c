@@ -32,14 +32,6 @@ static const char *const LINKS[][2] = {
     {"/proc/mounts", "/etc/mtab"},
 };
 
-/* The first two are Docker's. The kernel derives the others from the memory size, far below one process's limits. */
-static const char *const SETTINGS[][2] = {
-    {"/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"},
-    {"/proc/sys/net/ipv4/ping_group_range", "0 2147483647"},
-    {"/proc/sys/fs/file-max", "9223372036854775807"},
-    {"/proc/sys/kernel/threads-max", "4194304"},
-};
-
 static const char *first_line(const char *directory, const char *name, const char *fallback) {
     size_t size;
     char *text = read_file(directory, name, &size);
@@ -86,7 +78,7 @@ static void write_hosts(const char *address, const char *name, const char *old_n
 
 int prepare_root(void) {
     for (size_t i = 0; i < sizeof LINKS / sizeof *LINKS; i++) symlink(LINKS[i][0], LINKS[i][1]);
-    for (size_t i = 0; i < sizeof SETTINGS / sizeof *SETTINGS; i++) write_text(SETTINGS[i][0], SETTINGS[i][1]);
+    apply_kernel_settings();
     mkdir("/dev/mqueue", 0755);
     if (!is_sub_guest()) mount("mqueue", "/dev/mqueue", "mqueue", MS_NOSUID | MS_NODEV | MS_NOEXEC, NULL);
     const char *name = first_line(home, "/vm/hostname", "guest");
