@@ -11,6 +11,7 @@ down. crun runs the service on that root, but without the sub-guest's own mounts
 | `app_vm.c`, `state.c` | the boot and shutdown of the app VM; what it knows about a container |
 | `keeper.c`, `archive.c` | the process that starts a sub-guest, and removes what it leaves |
 | `root.c`, `restore.c`, `volumes.c`, `tmpfs.c` | a sub-guest's root and mounts |
+| `reserve.c` | the space on the root disk that lets a container start after another one has filled it |
 | `crun.c`, `oci.py`, `seccomp.py` | the call of crun, and its configuration |
 | `host_access.py` | what a container on the host has of it |
 | `launch.c` | `agent launch`, the first program in a container |

@@ -25,6 +25,7 @@ struct container {
 
 void prepare_app_vm(void) {
     mkdir(STATES, 0700);
+    reserve_room();
     /* A sub-guest lets go of all volumes and shares by unmounting these two. */
     for (const char *const *path = (const char *[]){EXPORTS, SHARES, NULL}; *path; path++) {
         mkdir(*path, 0755);

@@ -49,6 +49,13 @@ void stop_containers(void);
 /* Start the keeper of a container whose archive is on standard input. Returns the exit status. */
 int start_container(const char *id, const char *note);
 
+/* ---- reserve.c */
+
+/* Keep some of the root disk back. Call it once, at the boot. */
+void reserve_room(void);
+/* Before a container starts: release that space if the disk is full, or take it back if the disk has room again. */
+void make_room(void);
+
 /* ---- tunnel.c */
 
 /* Create the socket of a container's agent. Returns the listening descriptor, or -1. */

@@ -155,6 +155,7 @@ static void keep(void) {
     const char *modules = read_setting(id, "modules", &(size_t){0});
     if (!await_network()) return;
     if (modules) load_modules(modules);
+    make_room();
     if (!choose_pid_namespace()) return;
     pid_t supervisor = fork();
     if (!supervisor) _exit(run_sub_guest());

@@ -251,6 +251,7 @@ async def check_a_full_root_disk(app):
     reserve = "/sys/fs/ext4/vda/reserved_clusters"
     await (await app.run("known")).stop()
     before = await ask(app.vm, f"cat {reserve}; sync; stat -fc %f /run/formation/disk >{reserve}")
+    await ask(await app.run("borrower"), "cat /dev/zero >/large; sync; i=0; while mkdir /d$i; do i=$((i + 1)); done")
     with pytest.raises(AssertionError, match="root disk is full"):
         await app.run("new")
     assert "nameserver" in await ask(await app.run("known"), "cat /etc/resolv.conf")
