@@ -30,9 +30,11 @@ MODULES_OPTIONAL = (
     *("nfsv3", "nfsv4", "nfsd", "cifs", "nls_utf8", "nls_ascii", "nls_cp437", "nls_cp850", "nls_iso8859_1", "nls_iso8859_15"),
     # SMB requests these by the names of their algorithms.
     *("ccm", "cmac", "ctr", "ecb", "gcm", "ghash_generic", "md4", "sha512_generic"),
+    # The processors' own AES, which `guest/attached/nas.c` loads for SMB.
+    *("aesni_intel", "aes_ce_blk", "aes_ce_ccm", "ghash_ce"),
 )
 # The archive lists these in place of its modules, so that no node combines it with a kernel update that has fewer. Add one
-# whenever a release adds to `MODULES_OPTIONAL`.
+# whenever a release adds a module to `MODULES_OPTIONAL` that a service cannot do without.
 OPTIONAL_EDITIONS = ("optional-1",)
 OPTIONAL_LIST = "lib/modules/optional"
 # Only the image of an app VM has these, in a further archive.

@@ -1,4 +1,4 @@
-"""Services use volumes on a real Samba and a real NFS server. The tests share one app, and the last two move and remove it."""
+"""Services use volumes on a real Samba and a real NFS server. The tests share one app, and the last ones move and remove it."""
 
 import time
 from dataclasses import replace
@@ -75,6 +75,7 @@ def test_services_use_their_volumes(home):
     assert (home.samba.directory / "Grüße").exists()
     assert [each["name"] for each in home.attic.json("vm", "show", "home--vm")["spec"]["volumes"]] == ["home-own"]
     assert "is not in backups" in home.plan
+    assert "aes" in sh(home.attic, "home--vm", "cat /proc/modules")
     sh(home.attic, "home-local", f"nc -w 3 {home.lan.nas.address} 111 </dev/null", status=1)
 
 
@@ -156,6 +157,21 @@ def test_the_mounts_outlast_a_move(home):
         for name, server in (("smb", home.samba), ("nfs", home.nfs)):
             sh(node, f"home-{name}", f"echo {target} >/data/moved")
             assert (server.directory / "moved").read_text() == f"{target}\n"
+
+
+class CallFailedError(AssertionError):
+    pass
+
+
+@pytest.mark.xfail(strict=True, raises=CallFailedError, reason="Linux 6.1 does not repeat these calls after it has reconnected")
+def test_no_cifs_call_fails_during_a_move(home):
+    attic = home.attic
+    loop = "while [ ! -e /tmp/end ]; do true >/data/busy$0; done"
+    sh(attic, "home-smb", f"for i in 1 2 3 4; do setsid sh -c '{loop}' $i </dev/null >/dev/null 2>>/tmp/errors & done; sleep 1")
+    for _ in range(2):
+        assert "a call to a CIFS volume at that moment may have failed" in attic.formation("vm", "migrate", "home--vm").stderr
+    if errors := sh(attic, "home-smb", "sleep 5; touch /tmp/end; cat /tmp/errors"):
+        raise CallFailedError(errors)
 
 
 def test_a_withdrawal_stops_the_service_and_down_keeps_the_files(home):

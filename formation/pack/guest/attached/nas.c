@@ -73,9 +73,16 @@ static bool accepts_connections(const struct request *request) {
     return !connect(fd, (struct sockaddr *)&server, sizeof server) && !close(fd);
 }
 
+/* For signed or encrypted SMB. The kernel has generic ciphers, and so never requests these. A CPU or an image may lack any. */
+static void load_fast_ciphers(void) {
+    for (const char *const *name = (const char *[]){"aesni_intel", "aes_ce_blk", "aes_ce_ccm", "ghash_ce", NULL}; *name; name++)
+        load_modules(*name);
+}
+
 static const char *mount_export(const struct request *request, const char *path) {
     int system = syscall(SYS_FSOPEN, request->type, 0), flags = MS_NODEV, index = 0;
     if (system < 0) return failed("kernel");
+    if (strncmp(request->type, "nfs", strlen("nfs"))) load_fast_ciphers();
     /* A server tells clients apart by this and their hostname, which the apps of two accounts may have in common. */
     write_text("/sys/module/nfs/parameters/nfs4_unique_id", read_file(home, "/vm/id", &(size_t){0}));
     for (char *list = request->options; list < request->end; index++) {

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import structlog
 
 from formation.core.errors import FormationError, HostError
 from formation.core.event import VmMoved, VmScheduled
 from formation.core.spec import VmPhase, VmRecord
+from formation.core.spec.containers import containers_of
+from formation.core.spec.layout import options_of
 from formation.core.units import format_duration
 from formation.state.change_feed import Level
 from formation.vmm.dependencies import node_name
@@ -26,6 +30,8 @@ from formation.vmm.runtime_state import RETRY_PAUSE_S_MIN
 log = structlog.get_logger(__name__)
 
 _MIGRATED = "live-migrated"
+# The connection ends with the move, and the guest's kernel repeats only some kinds of call.
+_CIFS_CAVEAT = ", and a call to a CIFS volume at that moment may have failed"
 
 
 class Handover:
@@ -119,7 +125,8 @@ class Handover:
         took, stood = format_duration(came.took_ms / 1000), format_duration(came.stood_ms / 1000)
         # The timings are unknown if this node restarted meanwhile.
         how_long = f" in {took}; paused for {stood}" if came.took_ms else ""
-        reason = runtime.notices[Notice.MIGRATION] = f"{_MIGRATED} from {whence}{how_long}"
+        caveat = _CIFS_CAVEAT if _uses_cifs(containers_of(record.vm_id, self._state.view.vms())) else ""
+        reason = runtime.notices[Notice.MIGRATION] = f"{_MIGRATED} from {whence}{how_long}{caveat}"
         for container_id in container_ids:
             self._report_container(container_id, came, reason)
         if isinstance(runtime.guest, Present) and derive_status(runtime.guest, {}).phase is VmPhase.BOOTING:
@@ -152,3 +159,7 @@ class Handover:
             took_ms=came.took_ms,
             stood_ms=came.stood_ms,
         )
+
+
+def _uses_cifs(containers: Iterable[VmRecord]) -> bool:
+    return any(mount.volume.protocol == "cifs" for each in containers for mount in options_of(each.spec).nas_mounts)
