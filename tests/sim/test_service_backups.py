@@ -21,6 +21,7 @@ from formation.core.model.copies import PointRef
 from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX
 from formation.core.spec import Desired, FailoverPolicy, VolumeSpec, WhenCutOff
 from formation.core.spec.containers import as_own_vm
+from formation.vmm.copies.runner.copier import Copier
 from tests.sim import test_app_backups
 from tests.sim.nodes.app_backups import rows_of
 from tests.sim.nodes.plan import APP
@@ -473,5 +474,43 @@ def test_an_older_client_sees_one_service_through_a_node_without_the_keys(monkey
             return cloud.backups.contents(*source)[1].spec.name, file.attachment.spec.name
 
         assert await shop.do(read, 1 - shop.world.processes("db")[0].index) == (DB, DB)
+
+    play(story, node_count=2)
+
+
+def test_a_failover_right_after_a_restore_keeps_the_restored_unnamed_volume():
+    async def story(shop):
+        await shop.up(db=[])
+        await shop.submit(VolumeAdded(volume=VolumeSpec(name="own", size_gib=1, path="/own")), DB)
+        await trio.sleep(10)
+        await shop.move_to_second_node()
+        shop.write()
+        await shop.back_up(DB)
+        shop.write()
+        await shop.do(lambda cloud: cloud.backups.take_point(cloud.vms.get(APP_VM).id))
+        await shop.recover(DB, point="nightly")
+        await shop.world.cut_power(1)
+        await trio.sleep(60)
+        await shop.recover(APP_VM, to="n0")
+        await eventually(lambda: shop.world.processes("db"))
+        assert rows_of(shop.world, "db") == {1}
+
+    play(story, node_count=2)
+
+
+def test_the_restore_of_a_root_ends_with_a_point_before_its_service_starts(monkeypatch):
+    async def story(shop):
+        running_at_points = []
+
+        async def copy_now(copier, vm_id, copy_now=Copier.copy_now):
+            point = await copy_now(copier, vm_id)
+            running_at_points.append(shop.world.processes("db"))
+            return point
+
+        await shop.up()
+        await shop.back_up(DB)
+        monkeypatch.setattr(Copier, "copy_now", copy_now)
+        await shop.recover(DB, point="nightly")
+        assert running_at_points == [[]]
 
     play(story, node_count=2)

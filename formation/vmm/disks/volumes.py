@@ -72,6 +72,8 @@ class NamedVolumes:
     """Writes one disk of a point into a directory, for a VM."""
     copy_now: Callable[[str], Awaitable[None]]
     """Takes a point of a VM, if it has copies."""
+    copy_restored: Callable[[str], Awaitable[None]]
+    """See `Copier.copy_restored`."""
     on_changed: Callable[[], Awaitable[None]]
     """Called after a retained set was added or removed."""
 
@@ -247,6 +249,7 @@ class NamedVolumes:
             if name in self.hypervisor.volumes(record.vm_id):
                 await self._set_aside(record, name, vm, reason=RESTORED)
             await self.hypervisor.move_volume_in(record.vm_id, name, path)
+        await self.copy_restored(record.vm_id)
         await self._report(DiskReturned(name=name, point=point), record.vm_id)
 
     async def _finish_release(self, vm_id: str, name: str) -> None:

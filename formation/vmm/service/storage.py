@@ -142,6 +142,7 @@ class Storage:
             uses_disks=self.users.may_have_guest,
             restore=self._restore_volume,
             copy_now=self._copy_last,
+            copy_restored=self.copies.copier.copy_restored,
             on_changed=self.capacity.count_unused_disks,
         )
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 
@@ -15,9 +15,9 @@ import structlog
 import trio
 
 from formation.backup.store import storage_errors
-from formation.core.errors import ConflictError, HostError
+from formation.core.errors import ConflictError, FormationError, HostError
 from formation.core.ids import NodeId
-from formation.core.model.copies import RESTORING, PointRef
+from formation.core.model.copies import RESTORING, PointRef, is_automatic
 from formation.core.own_names import own_name
 from formation.core.spec import VmRecord
 from formation.supervision import report_fault
@@ -39,6 +39,8 @@ SWEEP_S = 1.0
 BOOT_WAIT_S = 30.0
 # Backoff after a bug in a job.
 FAULT_PAUSE_S = 30.0
+# The restored service is down meanwhile. The holders have most of its data already, from the point that was restored.
+RESTORED_POINT_TIMEOUT_S = 120.0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -118,6 +120,24 @@ class Copier:
           FormationError: the disks cannot be read, or no holder takes the point.
         """
         return await self._entry(self.local_record(vm_id)).job.take_point(also_to, participant or Participant())
+
+    async def copy_restored(self, vm_id: str) -> None:
+        """Take a point of a VM that has copies on other nodes, before the restore of one of its disks counts as done.
+
+        A failover starts from the newest point, and repeats only the restores that are not done. So an older point would undo
+        this one. If no point can be taken, the service must start all the same, and the job reports its problem.
+        """
+        view = self.context.state.view
+        record, backups = view.vm(vm_id), view.backup_set(vm_id)
+        if record is None or backups is None or not is_automatic(record.spec.copies):
+            return
+        has_copy_elsewhere = any(holder != self.context.node_id for point in backups.points for holder in point.holders)
+        if not has_copy_elsewhere or self.context.live.progress_of(vm_id) is not None:
+            return
+        with trio.move_on_after(RESTORED_POINT_TIMEOUT_S), suppress(FormationError):
+            await self.copy_now(vm_id)
+            return
+        log.warning("copy.restore_not_copied", vm_id=vm_id)
 
     @contextmanager
     def suspended(self, vm_id: str) -> Iterator[None]:

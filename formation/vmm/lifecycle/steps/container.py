@@ -246,6 +246,7 @@ class ContainerSteps:
             fix = f"restore another point, or give up those files: formation vm update {spec.name} --fresh-root"
             message = f"cannot restore its root from point {point.number}: {exc.message}; {fix}"
             raise error_from_code(exc.code, message, exc.hint) from exc
+        await self._copier.copy_restored(enclosing_vm_id(record))
         await self._state.append_event(DiskReturned(name=ROOT_DISK, point=point), vm_id, level=Level.FINAL)
         notices = self._observer.runtime(vm_id).notices
         if disk is None:
