@@ -30,7 +30,7 @@ from formation.vmm.hypervisor.cloud_hypervisor.config import TRAITS, probe_argum
 from formation.vmm.hypervisor.cloud_hypervisor.wire import VERSION_MIN, is_supported
 from formation.vmm.hypervisor.hardware import NO_QUOTA, Quota
 from formation.vmm.hypervisor.interface import HOST_DRIVER, Capabilities, Hypervisor
-from formation.vmm.hypervisor.kvm_probe import KERNEL_FILE, KVM_DEVICE, probe_kvm
+from formation.vmm.hypervisor.kvm_probe import EMULATED, KERNEL_FILE, KVM_DEVICE, ProbeResult, probe_kvm
 from formation.vmm.hypervisor.missing import MissingHypervisor
 from formation.vmm.hypervisor.mixed import CLOUD_HYPERVISOR, QEMU, MixedHypervisor, kind_of_process
 from formation.vmm.hypervisor.process.jail import find_jail
@@ -55,6 +55,7 @@ READY_DEADLINE_S = {"kvm": 60.0, "tcg": 120.0}
 # The names under which Cloud Hypervisor publishes its releases.
 _RELEASE_FILES = {AMD64: "cloud-hypervisor-static", ARM64: "cloud-hypervisor-static-aarch64"}
 _QEMU_PROBE_FILE = "accelerator.json"
+_REDUCED_QEMU_PROBE_FILE = "accelerator-reduced.json"
 _CLOUD_HYPERVISOR_PROBE_FILE = "accelerator-cloud-hypervisor.json"
 
 
@@ -270,17 +271,27 @@ def find_cloud_hypervisor() -> tuple[Path, str]:
 async def _qemu(wanted: _Wanted) -> tuple[Path, Capabilities]:
     path, version = await trio.to_thread.run_sync(find_qemu, wanted.architecture)
     _need_mke2fs()
-    works = False
+    works = has_flaw_register = False
     if wanted.architecture is not HOST:
         why = f"{wanted.architecture} guests are emulated on this {os.uname().machine} host"
     elif wanted.accelerator == "tcg":
         why = "chosen by the node's settings"
     else:
-        found = await probe_kvm(qemu_probe(path), version=version, cache_path=wanted.folder / _QEMU_PROBE_FILE)
+        found, has_flaw_register = await _probe_qemu(path, version, wanted.folder)
         works, why = found.works, found.why
     if wanted.accelerator == "kvm" and not works:
         raise HostError(why, hint="formation node --accelerator auto")
-    return path, _capabilities(QEMU, version, "kvm" if works else "tcg", wanted.architecture, why=why)
+    can = _capabilities(QEMU, version, "kvm" if works else "tcg", wanted.architecture, why=why)
+    return path, replace(can, has_flaw_register=has_flaw_register)
+
+
+async def _probe_qemu(path: Path, version: str, directory: Path) -> tuple[ProbeResult, bool]:
+    """Return whether KVM works, and whether it does so with the board's `flaw_register`."""
+    complete, reduced = qemu_probe(path, has_flaw_register=True), qemu_probe(path)
+    found = await probe_kvm(complete, version=version, cache_path=directory / _QEMU_PROBE_FILE)
+    if found.works or found.why == EMULATED or complete == reduced:
+        return found, found.works
+    return await probe_kvm(reduced, version=version, cache_path=directory / _REDUCED_QEMU_PROBE_FILE), False
 
 
 async def _cloud_hypervisor(wanted: _Wanted) -> tuple[Path, Capabilities]:
@@ -299,7 +310,9 @@ async def _cloud_hypervisor(wanted: _Wanted) -> tuple[Path, Capabilities]:
     return path, _capabilities(CLOUD_HYPERVISOR, version, "kvm", wanted.architecture, why=found.why)
 
 
-def qemu_probe(path: Path, architecture: Architecture = NATIVE, accelerator: str = "kvm") -> Sequence[str | Path]:
+def qemu_probe(
+    path: Path, architecture: Architecture = NATIVE, accelerator: str = "kvm", *, has_flaw_register: bool = False
+) -> Sequence[str | Path]:
     """Return the command that boots the probe guest in QEMU, with the same processor options as VMs."""
     machine = Machine(
         vm_id="probe",
@@ -311,6 +324,7 @@ def qemu_probe(path: Path, architecture: Architecture = NATIVE, accelerator: str
         mac="",
         accelerator=accelerator,
         version="",
+        has_flaw_register=has_flaw_register,
     )
     return (
         *(path, "-nodefaults", "-no-user-config", "-display", "none"),

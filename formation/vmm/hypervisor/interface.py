@@ -87,6 +87,11 @@ class Capabilities:
     """Why `auto` could not use a hypervisor, by its kind."""
     starts_early: bool = False
     """Whether a guest can use a disk that is still being restored."""
+    has_flaw_register: bool = False
+    """Whether QEMU's guests on KVM can read which flaws the CPU lacks, and so choose the cheapest mitigations.
+
+    Linux reads that at its boot, so it is no part of a saved guest's shape.
+    """
 
 
 def need_feature(can: Capabilities, feature: Feature) -> None:

@@ -103,6 +103,8 @@ class Machine:
     """Those of `EXTRAS` that the guest has."""
     is_taken_over: bool = False
     """Whether the guest's state comes from a snapshot or a migration."""
+    has_flaw_register: bool = False
+    """See `Capabilities`."""
     needless_mitigations: tuple[str, ...] = ()
     """Further kernel arguments under KVM; see `mitigations`."""
 
@@ -117,7 +119,11 @@ def processor_arguments(machine: Machine) -> tuple[str, ...]:
     board = machine.board
     if machine.accelerator == "kvm":
         # Nested virtualisation exposes much more of the host's kernel to the guest.
-        accelerator, cpu = "kvm", ",-".join((board.kvm_cpu, *(board.nesting_flags if machine.hides_nesting else ())))
+        hidden = (
+            "" if machine.has_flaw_register else board.flaw_register,
+            *(board.nesting_flags if machine.hides_nesting else ()),
+        )
+        accelerator, cpu = "kvm", ",-".join(("host", *filter(None, hidden)))
     else:
         accelerator, cpu = f"tcg,thread=multi,tb-size={TCG_CACHE_MIB}", board.emulated_cpu
     socket_count = max(machine.vcpus, VCPU_COUNT_MAX) if Feature.ADD_VCPUS in board.features else machine.vcpus

@@ -93,7 +93,8 @@ class Board:
     kvm_options: str = ""
     emulated_options: tuple[tuple[int, str], ...] = ()
     """Further options, of which the last applies whose number of vCPUs the guest exceeds."""
-    kvm_cpu: str
+    flaw_register: str = ""
+    """The CPU flag of the register that lists the processor's flaws. Some hosts advertise it, but then reject it."""
     nesting_flags: tuple[str, ...] = ()
     """The CPU flags that offer nested virtualisation."""
     emulated_cpu: str
@@ -130,8 +131,7 @@ BOARDS: dict[Architecture, Board] = {
         prefix="pc-q35-",
         # Unused controllers are disabled, because probing them costs firmware and kernel 0.2 s.
         options="sata=off,smbus=off,usb=off,vmport=off",
-        # Some hosts advertise the arch-capabilities MSR but reject it.
-        kvm_cpu="host,-arch-capabilities",
+        flaw_register="arch-capabilities",
         nesting_flags=("vmx", "svm"),
         emulated_cpu=",+".join(("qemu64", *_X86_FEATURES)),
         memory_block="pc.ram",
@@ -151,7 +151,6 @@ BOARDS: dict[Architecture, Board] = {
         # KVM offers only the host's interrupt controller. A Raspberry Pi has version 2.
         kvm_options="gic-version=host",
         emulated_options=((0, "gic-version=2"), (_GICV2_VCPU_COUNT_MAX, "gic-version=3")),
-        kvm_cpu="host",
         # Armv8.2, as in a Raspberry Pi 5 and most servers. Later models have pointer authentication, which is slow to emulate.
         # Emulated performance counters would be updated at every system call and interrupt.
         emulated_cpu="neoverse-n1,pmu=off",

@@ -403,6 +403,7 @@ class QemuHypervisor(ProcessHypervisor[QemuVm]):
                 plugged_layers=shape.layers if shape and shape.layers else {},
                 extras=shape.extras if shape else initial_extras(request),
                 is_taken_over=isinstance(request, ResumeRequest | CloneRequest),
+                has_flaw_register=can.has_flaw_register,
                 needless_mitigations=needless_mitigations(),
             )
         )

@@ -1,7 +1,7 @@
 """Tells a guest on KVM which processor flaws it need not work around.
 
-QEMU's guests do not see the register in which an Intel processor lists the flaws that it lacks, because some hosts offer it and
-then reject it. So their kernels assume all of them, and would slow every system call for nothing.
+An Intel processor lists the flaws that it lacks in a register. Some hosts offer that and then reject it, so their guests do not
+see it. Those guests' kernels assume all of the flaws, and would slow every system call for nothing.
 """
 
 from __future__ import annotations

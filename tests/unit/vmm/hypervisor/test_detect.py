@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from formation.core.errors import HostError
-from formation.core.linux.architecture import AMD64, ARM64, Architecture
+from formation.core.linux.architecture import AMD64, ARM64, NATIVE, Architecture
 from formation.testing.host import FakeHost
 from formation.vmm.hypervisor.detect import (
     CLOUD_HYPERVISOR_ENV,
@@ -253,3 +253,13 @@ def test_cloud_hypervisor_is_found_under_the_name_of_its_download(tmp_path: Path
         (tmp_path / name).write_text("#!/bin/sh\necho cloud-hypervisor v53.0\n")
         (tmp_path / name).chmod(0o755)
     assert find_cloud_hypervisor()[1] == "53.0"
+
+
+@pytest.mark.skipif(NATIVE is not AMD64, reason="only x86 has the register")
+@pytest.mark.parametrize(("works_with", "has_register"), [("*", True), ("*-arch-capabilities*", False)])
+async def test_the_register_of_flaws_is_hidden_only_where_kvm_rejects_it(works_with, has_register, kvm, tmp_path, monkeypatch):
+    cases = f'--version) echo QEMU emulator version 7.2.0;; {works_with}) {SUCCEEDS};; *) echo "failed to set MSR 0x10a";;'
+    script(tmp_path / AMD64.qemu_program, f'case "$*" in {cases} esac')
+    monkeypatch.setenv("PATH", f"{tmp_path}:/usr/sbin:/sbin")
+    can = (await choose_hypervisor("qemu", accelerator="auto", data_dir=tmp_path / "data")).capabilities
+    assert (can.name, can.has_flaw_register) == ("qemu/kvm", has_register)

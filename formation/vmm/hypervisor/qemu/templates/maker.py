@@ -65,6 +65,7 @@ class TemplateMaker(ProcessHypervisor[QemuVm]):
                 version=machine_versions(program, BOARDS[request.architecture])[0],
                 has_disk=False,
                 extras=initial_extras(request),
+                has_flaw_register=can.has_flaw_register,
                 needless_mitigations=needless_mitigations(),
             )
         )
