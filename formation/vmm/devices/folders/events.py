@@ -30,7 +30,7 @@ import trio
 from formation.core.errors import DecodeError, FormationError
 from formation.core.linux.syscalls import OwnedFd, libc, open_beneath, open_real_path, reaching_as
 from formation.core.model.guest_exec import Frame, Kind, Program
-from formation.pack.guest import AGENT_PROGRAM
+from formation.pack.guest import AGENT_PROGRAM, console_line_program
 from formation.vmm.guest.agent import GuestProgram
 from formation.vmm.hypervisor.hardware import Share
 from formation.vmm.hypervisor.interface import BootedVm
@@ -40,6 +40,7 @@ log = structlog.get_logger(__name__)
 
 # For each VM; also at most half of what the host allows a user.
 WATCH_COUNT_MAX = 65536
+HOST_LIMIT_FILE = Path("/proc/sys/fs/inotify/max_user_watches")
 PATH_SIZE_MAX_BYTES = 4096
 # The entries of one directory that are checked for changes from before its watch began.
 SCANNED_COUNT_MAX = 100_000
@@ -48,6 +49,8 @@ CLOCK_SLACK_S = 1
 # Writes to one file are merged into one event while this passes.
 BATCH_PAUSE_S = 0.05
 RETRY_S_MIN, RETRY_S_MAX = 1.0, 60.0
+# The guest is busy with its scan meanwhile.
+REPORT_TIMEOUT_S = 60.0
 _READ_SIZE_BYTES = 64 * 1024
 _REQUEST, _EVENT = struct.Struct("<iIQq"), struct.Struct("<iIII")
 CLOSE_WRITE, CREATE, OVERFLOW, IGNORED, IS_DIRECTORY = 0x8, 0x100, 0x4000, 0x8000, 0x4000_0000
@@ -91,7 +94,8 @@ class Watches:
         self._shares, self._lost_s = shares, lost_s
         self._numbers: dict[int, set[int]] = {}
         """The guest's numbers by watch descriptor. Two folders can contain the same inode."""
-        self._left_count = min(WATCH_COUNT_MAX, int(Path("/proc/sys/fs/inotify/max_user_watches").read_text()) // 2)
+        self.count_max = min(WATCH_COUNT_MAX, int(HOST_LIMIT_FILE.read_text()) // 2)
+        self._left_count = self.count_max
         self.is_full = False
         self.read_s = time.time()
         """When the kernel's queue was last known to be complete."""
@@ -166,7 +170,7 @@ async def forward_events(vm: BootedVm, find_shares: Callable[[], Awaitable[Mappi
         try:
             with closing(watches := Watches(await find_shares(), lost_s=lost_s)):
                 async with vm.agent.start(Program(arguments=(AGENT_PROGRAM, "watches"))) as program:
-                    await _serve(vm.vm_id, program, watches)
+                    await _serve(vm, program, watches)
         except* (FormationError, OSError) as group:
             log.debug("vm.folder_events_ended", vm_id=vm.vm_id, error=str(group.exceptions[0]))
             is_overflow = any(isinstance(exc, OSError) and exc.errno == errno.EOVERFLOW for exc in group.exceptions)
@@ -175,7 +179,7 @@ async def forward_events(vm: BootedVm, find_shares: Callable[[], Awaitable[Mappi
         await trio.sleep(pause_s)
 
 
-async def _serve(vm_id: str, program: GuestProgram, watches: Watches) -> None:
+async def _serve(vm: BootedVm, program: GuestProgram, watches: Watches) -> None:
     # No event may be read before its watch is known, and messages must stay whole.
     lock, buffer = trio.Lock(), bytearray()
 
@@ -195,5 +199,16 @@ async def _serve(vm_id: str, program: GuestProgram, watches: Watches) -> None:
                 async with lock:
                     await program.send(Frame(Kind.DATA, await trio.to_thread.run_sync(watches.add, request)))
                 if watches.is_full and not was_full:
-                    log.warning("vm.too_many_watches", vm_id=vm_id, hint="raise the sysctl fs.inotify.max_user_watches")
+                    nursery.start_soon(_report_limit, vm, watches.count_max)
         nursery.cancel_scope.cancel()
+
+
+async def _report_limit(vm: BootedVm, count_max: int) -> None:
+    """The service's further watches succeed, so it cannot tell its owner that they miss the host's changes."""
+    hint = "let the app scan its folders periodically"
+    if count_max < WATCH_COUNT_MAX:
+        hint = f"set fs.inotify.max_user_watches=1048576 on the host and restart the service, or {hint}"
+    log.warning("vm.too_many_watches", vm_id=vm.vm_id, hint=hint)
+    text = f"the host cannot watch more directories, so inotify misses its changes in some; {hint}"
+    with suppress(FormationError, trio.TooSlowError):
+        await vm.agent.run(console_line_program(text), timeout_s=REPORT_TIMEOUT_S)

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from formation.core.share import folder_share_name
+from formation.vmm.devices.folders import events
 from formation.vmm.hypervisor.hardware import Share
 from tests.unit.vmm.guest.containers.app_vm import app_vm
 from tests.unit.vmm.real_guest.test_changes import ask
@@ -14,7 +15,7 @@ from tests.unit.vmm.real_guest.test_folders import ROOT, check_events, public_pa
 
 
 @pytest.mark.deep("guests")
-async def test_a_container_watches_host_folders(tmp_path, public_path):  # noqa: F811
+async def test_a_container_watches_host_folders(tmp_path, public_path, monkeypatch):  # noqa: F811
     data, photos = public_path / "data", public_path / "photos"
     data.mkdir()
     photos.mkdir()
@@ -25,5 +26,16 @@ async def test_a_container_watches_host_folders(tmp_path, public_path):  # noqa:
         web = await app.run("web", shares=tuple((share.name, f"/{share.path.name}", share.path == photos) for share in shares))
         assert "Read-only" in await ask(web, "touch /photos/new")
         await check_events(web, {share.name: share for share in shares}, data, photos)
+
+        async def find_shares():
+            return {share.name: share for share in shares}
+
+        (limit := tmp_path / "limit").write_text("2")
+        monkeypatch.setattr(events, "HOST_LIMIT_FILE", limit)
+        await ask(web, "mkdir /data/a /data/b; setsid /photos/probe watch /data/a /data/b >/dev/null 2>&1 &")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(events.forward_events, web, find_shares)
+            await web.until(lambda: "in some; set fs.inotify.max_user_watches" in web.log)
+            nursery.cancel_scope.cancel()
         await web.stop()
         assert await ask(await app.run("other"), "grep virtiofs /proc/mounts") == ""
