@@ -8,12 +8,15 @@ from collections.abc import Sequence
 
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import Draft
+from formation.compose.mapping.known_images import is_no_vpn
 from formation.core.model.workload.container import MOUNT_COUNT_MAX
 from formation.core.model.workload.host.access import HOST, LAN
 from formation.core.model.workload.kernel_modules import KERNEL_FILES
+from formation.core.model.workload.vpn import VPN_SYSCTL, is_known_vpn
 from formation.releases import Capability
 
 _CAPABILITY = re.compile(r"(CAP_)?(NET_ADMIN|SYS_ADMIN|SYS_MODULE|ALL)", re.IGNORECASE)
+_NETWORK_CAPABILITY = re.compile(r"(CAP_)?(NET_ADMIN|ALL)", re.IGNORECASE)
 _RULE_FOR_TUN_OR_FUSE = re.compile(r"[ac] (10|\*):(200|229|\*) [rwm]+")
 # The UDP ports of WireGuard and OpenVPN.
 _SERVER_PORTS = (51820, 1194)
@@ -55,6 +58,18 @@ def map_modules(draft: Draft, *, older_nodes: Sequence[str]) -> None:
     for path, name in () if draft.grouping.is_container else draft.kernel_files.items():
         if KERNEL_FILES.get(path) != name:
             draft.warn(draft.node, f"{path} is not created: in a VM of its own, the kernel's files have their usual paths")
+
+
+def check_vpn(draft: Draft) -> None:
+    """Warn if a service is behind one that may be a VPN, but is not known as one. The LAN must have been mapped."""
+    owner = draft.namespaces.get("network_mode")
+    if owner is None or not owner.needs_modules or owner.lan is not None or is_no_vpn(owner.image_name):
+        return
+    may_change_network = any(_NETWORK_CAPABILITY.fullmatch(node.value) for node in owner.at("cap_add").elements)
+    is_known = is_known_vpn(str(owner.node.value_at("image", default="")), owner.guest.get("sysctls", {}))
+    if (may_change_network or owner.node.value_at("privileged")) and not is_known:
+        message = f"{owner.name} is not known as a VPN, so until its tunnel has worked once, the internet is reached without it"
+        draft.warn(draft.at("network_mode"), message, f"if it is a VPN, add `{VPN_SYSCTL}=1` to its sysctls")
 
 
 def _request_lan(draft: Draft) -> None:

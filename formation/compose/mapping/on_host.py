@@ -14,6 +14,7 @@ from formation.compose.mapping.host_paths import is_gpu_device, is_guest_device
 from formation.compose.mapping.kernel import map_kernel_file
 from formation.compose.mapping.key_check import removal_hint
 from formation.compose.mapping.keys import HOOK_KEYS
+from formation.compose.mapping.known_images import needs_many_mappings
 from formation.compose.mapping.network.lan_options import requires_lan
 from formation.compose.mapping.network.lans import uses_host_network
 from formation.compose.mapping.storage.host_system import add_host_device
@@ -73,6 +74,7 @@ def map_host_needs(draft: Draft) -> None:
         draft.error(draft.node, f"it has more than {NEED_COUNT_MAX} devices or system paths", "name their directory instead")
     _report_hidden_mounts(draft)
     _report_withheld_rights(draft)
+    _report_needed_settings(draft)
 
 
 def request_host_access(draft: Draft, container: ContainerOptions) -> ContainerOptions:
@@ -169,6 +171,13 @@ def _report_withheld_rights(draft: Draft) -> None:
         if hook.value_at("privileged") and not draft.node.value_at("privileged"):
             message = "on the host, a privileged hook has only the rights of its service"
             draft.warn(hook, message, "give the service what the hook needs with cap_add", is_limitation=True)
+
+
+def _report_needed_settings(draft: Draft) -> None:
+    """A guest has the kernel settings that images ask for, but the host's are its operator's."""
+    if needs_many_mappings(draft.image_name) and not draft.node.get("sysctls", "vm.max_map_count"):
+        message = "on the host, it may refuse to start if that machine's vm.max_map_count is below 262144, as on Debian 12"
+        draft.warn(draft.at("image"), message, "set vm.max_map_count=1048576 in the host's /etc/sysctl.d")
 
 
 def _has_host_network(draft: Draft) -> bool:

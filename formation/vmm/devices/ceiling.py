@@ -7,14 +7,14 @@ an account with a limit of vCPUs gets only those that count against it, and no V
 from __future__ import annotations
 
 from formation.core.model.sharing import SharingPolicy
+from formation.core.model.workload.sizing import USUAL_CEILING_MIB, usual_ceiling_mib
 from formation.core.spec import Resources, VmSpec
 from formation.vmm.hypervisor.hardware import Size
 
 # Each vCPU is a thread on the host and a timer in the guest, and few services at home use more.
 VCPU_COUNT_MAX = 4
 APP_VM_VCPU_COUNT_MAX = 8
-# Enough for the largest popular images. A host with more than 32 GiB gives an eighth of its offer, up to the maximum.
-MEMORY_MIB_USUAL = 4096
+# A host with more than 32 GiB gives an eighth of its offer, up to this.
 MEMORY_MIB_MAX = 16_384
 _LARGE_HOST_SHARE = 1 / 8
 # The rest stays for the other VMs, whatever one of them does.
@@ -26,7 +26,7 @@ _APP_VM_HEADROOM = 2
 
 def app_vm_memory_mib(used_mib: int) -> int:
     """Return the memory for an app VM that uses this much. An idle app pays for no more page descriptors than one service."""
-    return (used_mib * _APP_VM_HEADROOM // MEMORY_MIB_USUAL + 1) * MEMORY_MIB_USUAL
+    return (used_mib * _APP_VM_HEADROOM // USUAL_CEILING_MIB + 1) * USUAL_CEILING_MIB
 
 
 def ceiling_of(spec: VmSpec, owner: str, policy: SharingPolicy, *, offer: Resources | None, peak_mib: int = 0) -> Size:
@@ -55,6 +55,5 @@ def ceiling_of(spec: VmSpec, owner: str, policy: SharingPolicy, *, offer: Resour
 
 def _usual_memory_mib(spec: VmSpec, peak_mib: int) -> int:
     if not spec.is_app_vm:
-        return MEMORY_MIB_USUAL
-    # A guest with shared directories cannot get more memory while it runs.
-    return max(app_vm_memory_mib(peak_mib), 2 * MEMORY_MIB_USUAL if spec.shares else 0)
+        return USUAL_CEILING_MIB
+    return max(app_vm_memory_mib(peak_mib), usual_ceiling_mib(is_app_vm_with_shares=bool(spec.shares)))

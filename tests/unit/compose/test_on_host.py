@@ -271,3 +271,9 @@ def test_file_that_fails_in_both_places_has_the_errors_of_the_host(tmp_path: Pat
     with pytest.raises(ComposeError) as caught:
         anywhere(tmp_path, one("pid: host, devices: ['/dev/sda:/disk']"))
     assert [each.message for each in caught.value.findings] == ["service web: the device /dev/sda cannot be at '/disk'"]
+
+
+def test_a_search_engine_is_told_of_the_hosts_limit_only_there(tmp_path: Path) -> None:
+    text = "services: {search: {image: 'opensearchproject/opensearch:3'}}"
+    assert "vm.max_map_count" in text_of(on_host(tmp_path, text).warnings)
+    assert "vm.max_map_count" not in text_of(load(tmp_path, text).warnings)

@@ -14,6 +14,8 @@ import msgspec
 MILLIS_PER_CPU = 1000
 # The smallest limit that Docker accepts, and that the kernel can enforce in a period of 100 ms.
 CPU_LIMIT_MILLIS_MIN = 10
+USUAL_CEILING_MIB = 4096
+"""Enough for the largest popular images."""
 # Far above the size of any VM.
 _AMOUNT_MAX = 1 << 20
 
@@ -51,3 +53,9 @@ def format_cpus(cpu_millis: int) -> str:
 def format_vcpus(cpu_millis: int) -> str:
     """Like `format_cpus`, with the unit."""
     return f"{format_cpus(cpu_millis)} vCPU{'' if cpu_millis == MILLIS_PER_CPU else 's'}"
+
+
+def usual_ceiling_mib(*, is_app_vm_with_shares: bool) -> int:
+    """Return the memory with which a guest without a limit boots, unless its host is small or large."""
+    # A guest with shared directories cannot get more memory while it runs.
+    return 2 * USUAL_CEILING_MIB if is_app_vm_with_shares else USUAL_CEILING_MIB

@@ -141,6 +141,13 @@ def test_a_new_host_directory_restarts_the_app_vm_and_the_plan_says_so(tmp_path)
     assert not plan_of(project).steps
 
 
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a running guest cannot get another shared directory")
+def test_a_new_host_directory_interrupts_only_its_service(tmp_path):
+    project = deployed(tmp_path, db=["v:/data"], web=[])
+    project.services["web"], project.settings["web"] = ["w:/media"], {"x-formation": {"mounts": {"/media": {"share": "media"}}}}
+    assert "shop-db" not in interrupted(plan_of(project))
+
+
 def test_services_that_start_sharing_are_grouped_and_keep_harmless_capabilities(tmp_path):
     project = deployed(tmp_path, vm="own", db=["v:/data"], web=["w:/files"])
     project.extension = {"vm": "shared"}

@@ -46,3 +46,20 @@ def test_only_a_vpn_server_asks_for_the_lan(tmp_path, port, permissions):
 def test_a_fuse_mount_for_others_gets_a_warning(tmp_path):
     app = load(tmp_path, one("devices: [/dev/fuse], volumes: ['./cloud:/cloud:rshared']"))
     assert "below /cloud is not visible" in text_of(app.warnings)
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_warned"),
+    [
+        ("image: thrnz/pia, cap_add: [NET_ADMIN]", True),
+        ("build: ., privileged: true", True),
+        ("image: thrnz/pia, cap_add: [NET_ADMIN], sysctls: [net.ipv4.conf.all.src_valid_mark=1]", False),
+        ("image: qmcgaw/gluetun:v3, cap_add: [NET_ADMIN]", False),
+        ("image: tailscale/tailscale, cap_add: [NET_ADMIN]", False),
+        ("image: nginx, cap_add: [SYS_ADMIN]", False),
+    ],
+)
+def test_a_service_behind_an_unknown_vpn_gets_a_warning(tmp_path, keys, is_warned):
+    (tmp_path / "Dockerfile").write_text("FROM scratch")
+    app = load(tmp_path, f"services: {{out: {{{keys}}}, web: {{image: app, network_mode: 'service:out'}}}}")
+    assert any("service web: out is not known as a VPN" in each.message for each in app.warnings) == is_warned

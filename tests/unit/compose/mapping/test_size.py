@@ -4,7 +4,7 @@ import pytest
 
 from formation.core.spec import VmSpec
 from formation.core.spec.size_text import describe_size
-from tests.unit.compose.mapping.apps import errors, one, text_of, web
+from tests.unit.compose.mapping.apps import errors, load, one, text_of, web
 
 
 def spec_of(service):
@@ -48,3 +48,21 @@ def test_a_size_at_the_top_level_is_fixed(tmp_path):
 @pytest.mark.parametrize("keys", ["cpus: 1e9", "mem_reservation: 900000g", resources(reservations="cpus: 500")])
 def test_an_impossible_size_is_refused(tmp_path, keys):
     assert "more than a service can have" in text_of(errors(tmp_path, one(keys)))
+
+
+@pytest.mark.parametrize(
+    ("keys", "hint"),
+    [
+        ("image: itzg/minecraft-server, environment: {MEMORY: 4G}", "add `mem_reservation: 5g`"),
+        ("image: app, environment: {ES_JAVA_OPTS: -Xms1g -Xmx8192m}", "add `mem_reservation: 9g`"),
+        ("image: app, command: java -Xmx6G -jar app.jar, mem_reservation: 5g", "add `mem_reservation: 7g`"),
+        ("image: app, command: java -Xmx1g -jar app.jar, mem_limit: 1g", "raise the limit to 2g"),
+        ("image: itzg/minecraft-server, environment: {MEMORY: 4G}, mem_reservation: 5g", ""),
+        ("image: itzg/minecraft-server, environment: {MEMORY: 75%, MAX_MEMORY: ''}", ""),
+        ("image: app, environment: {MEMORY: 8G, JAVA_OPTS: -Xmx3g -Xmn9g}", ""),
+        ("image: app, command: java -Xmx8g -jar app.jar, x-formation: {memory: 10GiB}", ""),
+    ],
+)
+def test_a_java_heap_beyond_the_memory_gets_a_warning(tmp_path, keys, hint):
+    warnings = load(tmp_path, f"services: {{web: {{{keys}}}}}").warnings
+    assert [each.hint for each in warnings if "Java heap" in each.message] == [hint] * bool(hint)

@@ -98,3 +98,10 @@ def test_another_service_needs_no_tunnel(vm, keeper):
     with guarded(vm, keeper, "vpn.example.org/tailscale/tailscale", {}):
         assert not may_send(vm)
         change(vm, "true", opens=True)
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="without a tunnel, it looks like a service that needs none")
+def test_an_unknown_vpn_whose_first_start_fails_lets_nothing_out(vm, keeper):
+    with guarded(vm, keeper, "own", {}):
+        time.sleep(SETTLED_S)
+        assert not may_send(vm)
