@@ -146,7 +146,7 @@ NAME_SERVER = "10.0.2.3"
 CONFIGURE_IPV4 = r"""
 set -e
 busybox=$0 address=$1 range=$2 home=/run/formation/formation old_address= old_range=
-via="via 169.254.1.1 dev eth1 onlink"
+via="via 169.254.1.1 dev eth1 onlink mtu 1280"
 [ ! -f $home/ipv4 ] || read -r old_address old_range <$home/ipv4
 if [ "$old_address $old_range" != "$address $range" ]; then
     [ -n "$old_address" ] || : >$home/ipv4_late

@@ -17,7 +17,7 @@ import msgspec
 
 from formation.core.linux.architecture import NATIVE, Architecture
 from formation.core.units import MIB
-from formation.net.config.plan import MTU
+from formation.net.config.plan import LINK_MTU
 from formation.pack.guest import AGENT_PORT_NAME, kernel_arguments, layer_serial
 from formation.vmm.guard import TAP_FD
 from formation.vmm.hypervisor.hardware import ROOT_DISK, Feature, Volume
@@ -377,5 +377,5 @@ def _nic(machine: Machine) -> tuple[str, ...]:
 
 def _mesh_nic(mac: str) -> tuple[str, ...]:
     # `host_mtu` passes the MTU to the guest.
-    device = f"virtio-net-pci,id={MESH_NIC},netdev={MESH_NIC},mac={mac},romfile=,host_mtu={MTU}"
+    device = f"virtio-net-pci,id={MESH_NIC},netdev={MESH_NIC},mac={mac},romfile=,host_mtu={LINK_MTU}"
     return ("-netdev", f"tap,id={MESH_NIC},fd={TAP_FD}", "-device", device)
