@@ -313,8 +313,8 @@ def _check_names(draft: Draft, drafts: Mapping[str, Draft]) -> None:
     container_name = draft.node.value_at("container_name")
     for other in drafts.values():
         if container_name and other.name < draft.name and other.node.value_at("container_name") == container_name:
-            message = f'the container name "{container_name[:80]}" is already in use by {other.name}'
-            draft.error(draft.at("container_name"), message, "rename one of them, or give them different profiles")
+            message = f'the container name "{container_name[:80]}" is already in use by {other.name}, and Docker rejects that'
+            draft.warn(draft.at("container_name"), message, "rename one of them, or give them different profiles")
         if "scaling" in other.fields and re.fullmatch(rf"{other.vm_name}-[0-9]+", draft.vm_name):
             draft.error(draft.node, f"its VM would have the name of a replica of {other.name}", "rename one of them")
 
