@@ -8,11 +8,10 @@ from collections.abc import Sequence
 
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import Draft
-from formation.compose.mapping.known_images import is_no_vpn
 from formation.core.model.workload.container import MOUNT_COUNT_MAX
 from formation.core.model.workload.host.access import HOST, LAN
 from formation.core.model.workload.kernel_modules import KERNEL_FILES
-from formation.core.model.workload.vpn import VPN_SYSCTL, is_known_vpn
+from formation.core.model.workload.vpn import VPN_SYSCTL, is_known_vpn, needs_no_tunnel
 from formation.releases import Capability
 
 _CAPABILITY = re.compile(r"(CAP_)?(NET_ADMIN|SYS_ADMIN|SYS_MODULE|ALL)", re.IGNORECASE)
@@ -63,10 +62,10 @@ def map_modules(draft: Draft, *, older_nodes: Sequence[str]) -> None:
 def check_vpn(draft: Draft) -> None:
     """Warn if a service is behind one that may be a VPN, but is not known as one. The LAN must have been mapped."""
     owner = draft.namespaces.get("network_mode")
-    if owner is None or not owner.needs_modules or owner.lan is not None or is_no_vpn(owner.image_name):
+    if owner is None or not owner.needs_modules or owner.lan is not None or needs_no_tunnel(owner.image_name):
         return
     may_change_network = any(_NETWORK_CAPABILITY.fullmatch(node.value) for node in owner.at("cap_add").elements)
-    is_known = is_known_vpn(str(owner.node.value_at("image", default="")), owner.guest.get("sysctls", {}))
+    is_known = is_known_vpn(owner.image_name, owner.guest.get("sysctls", {}), owner.kernel_files)
     if (may_change_network or owner.node.value_at("privileged")) and not is_known:
         message = f"{owner.name} is not known as a VPN, so until its tunnel has worked once, the internet is reached without it"
         draft.warn(draft.at("network_mode"), message, f"if it is a VPN, add `{VPN_SYSCTL}=1` to its sysctls")

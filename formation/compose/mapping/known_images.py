@@ -84,11 +84,6 @@ def needs_many_mappings(image_name: str) -> bool:
     return image_name in ("elasticsearch", "opensearch", "graylog-datanode", "sonarqube", "wazuh-indexer")
 
 
-def is_no_vpn(image_name: str) -> bool:
-    """Whether the image changes its network for another purpose than to carry others' traffic to the internet."""
-    return image_name in ("tailscale", "zerotier", "netbird", "pihole", "adguardhome")
-
-
 def is_updater(image_name: str) -> bool:
     """Whether the image's purpose is to find or apply updates of other containers."""
     return image_name in _UPDATERS

@@ -30,5 +30,5 @@ def test_redis_has_no_warning_and_java_gets_a_heap_as_large_as_its_guest():
 
         # The app VM grows while Java touches its whole heap.
         for vm, more in (("home-alone", ""), ("home-game", "-XX:+AlwaysPreTouch")):
-            java = f"/usr/lib/jvm/*/bin/java $OPTIONS {more} --version"
+            java = f"/usr/lib/jvm/java-17-*/bin/java $OPTIONS {more} --version"
             assert "Runtime Environment" in attic.formation("vm", "exec", vm, "--", "sh", "-c", java).stdout

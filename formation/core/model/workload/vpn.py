@@ -8,8 +8,16 @@ from collections.abc import Mapping
 VPN_SYSCTL = "net.ipv4.conf.all.src_valid_mark"
 """wg-quick needs this to route the internet into a tunnel."""
 _VPN_IMAGE = re.compile(r"(vpn|wireguard|gluetun|nordlynx|surfshark)[^/]*$")
+# These change their network, and often get the TUN device, but are of use without a tunnel.
+_OTHER_IMAGE = re.compile(r"(tailscale|tsdproxy|zerotier|netbird|pihole|adguardhome)[^/]*$")
 
 
-def is_known_vpn(image_name: str, sysctls: Mapping[str, str]) -> bool:
+def is_known_vpn(image_name: str, sysctls: Mapping[str, str], kernel_files: Mapping[str, str]) -> bool:
     """Whether a service that may change its network is of no use without a tunnel."""
-    return _VPN_IMAGE.search(image_name) is not None or sysctls.get(VPN_SYSCTL) == "1"
+    has_tun = "tun" in kernel_files.values() and not needs_no_tunnel(image_name)
+    return has_tun or _VPN_IMAGE.search(image_name) is not None or sysctls.get(VPN_SYSCTL) == "1"
+
+
+def needs_no_tunnel(image_name: str) -> bool:
+    """Whether the image is known to have another purpose than to carry the traffic of other services to the internet."""
+    return _OTHER_IMAGE.search(image_name) is not None

@@ -54,6 +54,7 @@ def test_a_fuse_mount_for_others_gets_a_warning(tmp_path):
         ("image: thrnz/pia, cap_add: [NET_ADMIN]", True),
         ("build: ., privileged: true", True),
         ("image: thrnz/pia, cap_add: [NET_ADMIN], sysctls: [net.ipv4.conf.all.src_valid_mark=1]", False),
+        ("image: thrnz/pia, cap_add: [NET_ADMIN], devices: [/dev/net/tun]", False),
         ("image: qmcgaw/gluetun:v3, cap_add: [NET_ADMIN]", False),
         ("image: tailscale/tailscale, cap_add: [NET_ADMIN]", False),
         ("image: nginx, cap_add: [SYS_ADMIN]", False),

@@ -9,6 +9,7 @@ import pytest
 
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions
+from formation.core.model.workload.vpn import is_known_vpn
 from formation.pack.base.agent_binary import compile_agent
 from formation.pack.base.guest_runtime import agent_sources
 from tests.unit.net.containers import test_router
@@ -85,6 +86,11 @@ def test_a_vpn_whose_first_start_fails_lets_nothing_out(vm, keeper):
         assert not may_send(vm)
         change(vm, "ip route add 128.0.0.0/1 dev wg0", opens=True)
         change(vm, "ip link set wg0 down", opens=False)
+
+
+@pytest.mark.parametrize(("image_name", "is_known"), [("own", True), ("tailscale/tailscale:stable", False)])
+def test_the_tun_device_marks_a_vpn(image_name, is_known):
+    assert is_known_vpn(image_name, {}, {"/dev/net/tun": "tun"}) == is_known
 
 
 def test_a_tunnel_to_one_network_leaves_the_internet_open_while_it_is_up(vm, keeper):
