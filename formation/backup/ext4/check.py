@@ -22,6 +22,7 @@ FULL_CHECK_INODE_COUNT_MAX = 100_000
 # A repair from a backup superblock prints about 200 bytes for each 128 MiB.
 REPORT_SIZE_MAX_BYTES = 32 * 1024 * 1024
 _MAGIC, _STATE_ERRORS, _INCOMPAT_RECOVER, _INCOMPAT_64BIT, _RO_COMPAT_CHECKSUMS = 0xEF53, 2, 4, 0x80, 0x400
+_RO_COMPAT_ORPHAN_PRESENT = 0x1_0000
 _LOG_BLOCK_SIZE_MAX = 6
 _CRC32C_POLYNOMIAL = 0x82F6_3B78
 # The first backup superblock, as mke2fs places it in a disk of 1 GiB or more.
@@ -36,6 +37,8 @@ _HARMLESS = re.compile(
 _LOSSLESS = re.compile(rb"(Fix|Create|Recreate|Optimize|Run journal anyway|Clear HTree index)\? yes")
 # Such a file had no name before the repair either. A directory does not count, because it may hold all of a service's data.
 _NAMELESS = re.compile(rb"Unattached (inode \d+\s+Connect to /lost\+found|zero-length inode \d+\.\s+Clear)\? yes")
+# The orphan file lists only deleted and truncated files.
+_ORPHAN_FILE = re.compile(rb"(orphan file is clean|Orphan file \(inode \d+\) block \d+ is not clean)\.\s+Clear\? yes")
 # The offsets and signatures of LUKS, XFS, LVM, swap and Btrfs.
 _OTHER_FORMATS = ((0, b"LUKS\xba\xbe"), (0, b"XFSB"), (512, b"LABELONE"), (4086, b"SWAPSPACE2"), (0x1_0040, b"_BHRfS_M"))
 _NEW_JOURNAL = re.compile(rb"^(Superblock has.*journal|Journal inode).*\s+Clear\? yes|Recreate journal\? yes", re.MULTILINE)
@@ -51,6 +54,13 @@ class Superblock:
     has_errors: bool
     needs_replay: bool
     """It is mounted, or was not unmounted."""
+    has_orphans: bool
+    """It may have deleted files that were still open. Freezing it ends `needs_replay`, but not this."""
+
+    @property
+    def is_unclean(self) -> bool:
+        """Whether a check would take what the next mount completes for damage."""
+        return self.needs_replay or self.has_orphans
 
 
 def parse_superblock(data: bytes) -> Superblock | None:
@@ -59,6 +69,7 @@ def parse_superblock(data: bytes) -> Superblock | None:
         return None
     inode_count, block_count, free_inode_count, log_block_size, magic, state = struct.unpack_from("<II8xI4xI28xHH", data)
     incompat, ro_compat = struct.unpack_from("<II", data, 0x60)
+    (last_orphan,) = struct.unpack_from("<I", data, 0xE8)
     if magic != _MAGIC or log_block_size > _LOG_BLOCK_SIZE_MAX or (ro_compat & _RO_COMPAT_CHECKSUMS and _crc32c(data)):
         return None
     if incompat & _INCOMPAT_64BIT:
@@ -69,6 +80,7 @@ def parse_superblock(data: bytes) -> Superblock | None:
         used_inode_count=inode_count - free_inode_count,
         has_errors=bool(state & _STATE_ERRORS),
         needs_replay=bool(incompat & _INCOMPAT_RECOVER),
+        has_orphans=bool(last_orphan or ro_compat & _RO_COMPAT_ORPHAN_PRESENT),
     )
 
 
@@ -92,11 +104,29 @@ def needs_replay(fd: int) -> bool:
 
 
 def replay_journal(fd: int, poll: Poll = keep_running, fill: Fill | None = None) -> bool:
-    """Do what mounting and unmounting would, to an image that no guest has mounted. Returns False if damage prevents that."""
+    """Apply the journal of an image that no guest has mounted. Returns False if damage prevents that."""
     # Without the dry run, e2fsck would delete a journal that it cannot find or read.
     if needs_replay(fd) and not _reports_damage(*_e2fsck(fd, "-n", "-E", "journal_only", poll=poll, fill=fill)):
         _e2fsck(fd, "-p", "-E", "journal_only", poll=poll, fill=fill)
     return not needs_replay(fd)
+
+
+def is_unclean(fd: int) -> bool:
+    """Whether an image is whole, and `recover` would change it."""
+    superblock = read_superblock(fd)
+    return superblock is not None and superblock.is_unclean and not is_truncated(fd)
+
+
+def recover(fd: int, poll: Poll = keep_running) -> bool:
+    """Do what mounting and unmounting would, to an image that no guest has mounted. Returns False if damage prevents that."""
+    if not replay_journal(fd, poll):
+        return False
+    if is_unclean(fd) and not _reports_damage(*_e2fsck(fd, "-n", "-E", "journal_only", poll=poll)):
+        _e2fsck(fd, "-p", "-E", "journal_only", poll=poll)
+        # Version 1.47.0 empties an orphan file only in a full check.
+        if is_unclean(fd) and not find_superblock_damage(fd):
+            _e2fsck(fd, "-fp", poll=poll)
+    return not is_unclean(fd)
 
 
 def find_superblock_damage(fd: int) -> str:
@@ -110,8 +140,8 @@ def find_superblock_damage(fd: int) -> str:
 
 
 def find_damage(fd: int, poll: Poll = keep_running, *, is_thorough: bool = False) -> str:
-    """Describe an image's damage; empty if none was found. Until its journal is replayed, only the superblock is checked."""
-    if (damage := find_superblock_damage(fd)) or (superblock := read_superblock(fd)) is None or superblock.needs_replay:
+    """Describe an image's damage; empty if none was found. Until `recover` has run, only the superblock is checked."""
+    if (damage := find_superblock_damage(fd)) or (superblock := read_superblock(fd)) is None or superblock.is_unclean:
         return damage
     is_full = is_thorough or superblock.used_inode_count <= FULL_CHECK_INODE_COUNT_MAX
     status, report = _e2fsck(fd, "-fn" if is_full else "-n", poll=poll)
@@ -122,7 +152,7 @@ def repair(fd: int, poll: Poll = keep_running) -> bool:
     """Repair a copy of a damaged image. Returns whether it is now intact, with every file in its place."""
     superblock = read_superblock(fd)
     status, report = _e2fsck(fd, "-fy", *(() if superblock else _FROM_BACKUP), poll=poll)
-    report = _NAMELESS.sub(b"", report)
+    report = _ORPHAN_FILE.sub(b"", _NAMELESS.sub(b"", report))
     if superblock is not None and not superblock.needs_replay:
         report = _NEW_JOURNAL.sub(b"", report)
     return status < _UNCORRECTED and b"? yes" not in _LOSSLESS.sub(b"", report) and not find_damage(fd, poll, is_thorough=True)

@@ -70,9 +70,9 @@ class DiskChecker:
         known, poll = self._verdicts.get(file.name), trio.from_thread.check_cancelled
         if known and is_thorough and not known.is_thorough:
             known = None
-        if known and known.stamp == _stamp(file) and (known.damage or not check.needs_replay(file.fd)):
+        if known and known.stamp == _stamp(file) and (known.damage or not check.is_unclean(file.fd)):
             return known.damage
-        is_journal_damaged = replays and not check.replay_journal(file.fd, poll)
+        is_journal_damaged = replays and not check.recover(file.fd, poll)
         stamp = _stamp(file)
         damage = (
             "its journal cannot be replayed"

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from formation.backup.ext4.tool import run_tool
+from formation.core.linux.packages import find_program
 from formation.core.linux.syscalls import landlock_version
 from formation.vmm.hypervisor.process.disk_check import DiskChecker, replayed_copies
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
@@ -28,6 +29,12 @@ DAMAGE = {
     "first megabytes": (False, lambda image: overwrite(image, 0, bytes(4 << 20))),
     "half of the file": (False, lambda image: os.truncate(image, 1 << 29)),
     "all of the file": (False, lambda image: os.truncate(image, 0)),
+}
+# When a mounted file system with an open file is copied.
+MOMENTS = {
+    "in use": "sync -f tree; cp original $0",
+    "deleted": "rm tree/rows; sync -f tree; cp original $0",
+    "deleted and frozen": "rm tree/rows; fsfreeze -f tree; cp original $0; fsfreeze -u tree",
 }
 
 
@@ -95,6 +102,34 @@ async def test_a_journal_is_replayed_for_a_boot_and_an_export_but_not_for_a_chec
     assert not any((tmp_path / "scratch").iterdir())
     assert (await checker.find_damage("data", replays=False), debugfs(image, "cat rows")) == ("", "old")
     assert (await checker.find_damage("data", replays=True), debugfs(image, "cat rows")) == ("", "new")
+
+
+async def test_a_deleted_file_that_is_still_open_is_no_damage(tmp_path, image):
+    """Freezing a file system empties its journal, but not its list of orphans."""
+    debugfs(image, f"write {__file__} open")
+    inode = debugfs(image, "stat open").split()[1]
+    debugfs(image, "sif open links_count 0", "unlink open", f"ssv last_orphan {inode}")
+    checker, before = DiskChecker(VmDirectory(tmp_path, VM)), identity(image)
+    assert (await checker.find_damage("data", replays=False), identity(image)) == ("", before)
+    assert await checker.find_damage("data", replays=True) == ""
+    assert "not in use" in debugfs(image, f"testi <{inode}>")
+
+
+@pytest.mark.deep("backups")
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.parametrize("feature", ["^orphan_file", "orphan_file"])
+@pytest.mark.parametrize("moment", MOMENTS)
+async def test_what_linux_leaves_in_a_mounted_file_system_is_no_damage(tmp_path, image, feature, moment):
+    """Debian 13 gives new disks an orphan file, and they may move to a host with an older e2fsck."""
+    make = (find_program("mke2fs"), "-q", "-t", "ext4", "-O", feature, "-d", "tree", "original", "64M")
+    await trio.run_process(make, cwd=tmp_path)
+    script = f"mount -o loop original tree; exec 3<tree/rows; {MOMENTS[moment]}"
+    await trio.run_process(("unshare", "--mount", "sh", "-c", script, image), cwd=tmp_path)
+    assert await DiskChecker(VmDirectory(tmp_path, VM)).find_damage("data", replays=True) == ""
+    assert (
+        b"orphan"
+        not in (await trio.run_process((find_program("e2fsck"), "-fy", image), capture_stdout=True, check=False)).stdout.lower()
+    )
 
 
 @pytest.mark.skipif(landlock_version() < 1, reason="needs Landlock")
