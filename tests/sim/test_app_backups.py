@@ -4,12 +4,14 @@ import pytest
 import trio
 
 from formation.backup.target.entries import TARGETS_VERB
+from formation.backup.target.pack import decode_pack, parse_pack_name
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, UnavailableError, UsageError
 from formation.core.event.volumes import RestoredVolume, VolumesRestored
 from formation.node.features.backups.targets import sources
 from formation.node.features.backups.targets.api import TargetApi
 from formation.node.features.backups.targets.restore_api import RestoreApi
 from formation.node.http.route import RouteRequest
+from formation.vmm.copies import keys
 from formation.vmm.disks.retained import Origin
 from tests.sim.nodes.app_backups import restore, rows_of
 from tests.sim.nodes.guest import PORT
@@ -96,6 +98,33 @@ def test_a_restore_in_place_follows_the_volume_and_can_be_undone(tmp_path, targe
         assert later <= rows_of(world)
 
     play(story, node_count=1 if target == "none" else 2)
+
+
+def stored_blocks(target):
+    """Return the ids of the blocks in a target's packs."""
+    blocks = set()
+    for path in target.glob("packs/*/*/*"):
+        entries = decode_pack(parse_pack_name(path.name), path.read_bytes(), path.stat().st_size)
+        blocks.update(entry.object_id for entry in entries if entry.page is None)
+    return blocks
+
+
+@pytest.mark.parametrize("node_count", [1, pytest.param(2, marks=deep)])
+@pytest.mark.parametrize("replacement", ["up", "restore"])
+def test_the_data_of_a_replaced_vm_is_not_sent_again(tmp_path, replacement, node_count):
+    async def story(world, user, do):
+        world.quiet.add("db")
+        await trio.sleep(10)
+        await do(lambda cloud: cloud.backups.targets.add("usb", str(tmp_path)))
+        await do(lambda cloud: cloud.apps.backup(APP))
+        vm_id, before = world.processes("db")[0].vm.vm_id, stored_blocks(tmp_path)
+        await (user.redeploy("db") if replacement == "up" else do(lambda cloud: restore(world, cloud)))
+        await trio.sleep(2 * keys.KEEP_AFTER_START_S)
+        await do(lambda cloud: cloud.apps.backup(APP))
+        assert world.processes("db")[0].vm.vm_id != vm_id
+        assert before == stored_blocks(tmp_path) != set()
+
+    play(story, node_count=node_count)
 
 
 def test_an_unmounted_target_is_reported_until_it_returns(tmp_path):

@@ -2,7 +2,8 @@
 
 Rules:
 1. A runner writes only with a key that it created itself. The keyring is durable here before it is used, and the copier
-records it in the state, sealed to the owner's keys, before the first point that needs it.
+records it in the state, sealed to the owner's keys, before the first point that needs it. A VM that replaces another continues
+with that one's key, so that the same data gives the same objects, which a target already has.
 2. The runner adds a new key when someone who was given the current one may no longer have it: a former key of the account, a
 former owner, or a node that can no longer be a standby. A node that has run a clone stays trusted while it is a member within
 the VM's restriction, because a new key for each rehearsal would soon fill the set's boxes.
@@ -121,7 +122,11 @@ class Keys:
         async with self._lock:
             held = await self._files.get(set_id)
             recipients = {self._node_id, *(key.hex() for key in view.account_keys(record.owner))}
-            if held.known_to and all(self._may_keep_key(record, other) for other in held.known_to - recipients):
+            if not held.keyrings and (replaced := self._replaced_by(record)) is not None:
+                former = await self._files.get(replaced.set_id)
+                if self._may_continue(record, former, recipients):
+                    held = HeldKeys(keyrings=former.keyrings[-1:], known_to=former.known_to)
+            if self._may_continue(record, held, recipients):
                 keyring, held = held.keyrings[-1], HeldKeys(keyrings=held.keyrings, known_to=held.known_to | recipients)
             else:
                 previous = held.keyrings[-1] if held.keyrings else None
@@ -136,6 +141,25 @@ class Keys:
             if held != await self._files.get(set_id):
                 await self._files.put(set_id, held)
             return keyring
+
+    def _may_continue(self, record: VmRecord, held: HeldKeys, recipients: set[str]) -> bool:
+        return bool(held.known_to) and all(self._may_keep_key(record, other) for other in held.known_to - recipients)
+
+    def _replaced_by(self, record: VmRecord) -> BackupSet | None:
+        """Return the set of the last deleted VM with this one's name and one of its named volumes, whose keys are here.
+
+        Its restriction must be the same, because whoever gets the keys of the new VM can decrypt its points too.
+        """
+        spec, view = record.spec, self._context.state.view
+        former = (
+            each
+            for each in filter(None, map(view.backup_set, self._files.set_ids()))
+            if (each.owner, each.name, each.only_on) == (record.owner, spec.name, spec.only_on)
+            and each.deleted_ms
+            and each.former_volumes
+            and each.volumes_added.keys() & set(spec.named_volumes)
+        )
+        return max(former, key=lambda each: each.deleted_ms, default=None)
 
     def sealed_for(self, owner: str, keyring: Keyring) -> tuple[SealedKeys, ...]:
         """Seal a keyring to the account's signing key and recovery key."""
@@ -231,6 +255,7 @@ class Keys:
     def _wanted_by_vms(self, sets: Collection[BackupSet]) -> set[str]:
         """Return the sets whose keys are needed here by a restore, a VM, or one that has not started on its next node yet."""
         view, wanted = self._context.state.view, set(self._context.ledger.vm_ids())
+        held = set(self._files.set_ids())
         # An update deletes a VM to put its data back, and may then need the former standby.
         updating = {each.owner for each in view.workflows() if each.is_changing}
         for backup_set in sets:
@@ -241,6 +266,10 @@ class Keys:
                 continue
             if record.placement is None or record.placement.node_id == self._node_id or record.status.has is None:
                 wanted |= {backup_set.set_id, backup_set.head.set_id if backup_set.head else ""}
+        for record in view.vms():
+            is_ours = record.placement is None or record.placement.node_id == self._node_id
+            if is_ours and record.vm_id not in held and record.spec.named_volumes and (replaced := self._replaced_by(record)):
+                wanted.add(replaced.set_id)
         for volume in view.volumes():
             placement = view.claim(volume.vm_id) if volume.taken_ms else None
             if volume.point is not None and (volume.node_id if placement is None else placement.node_id) == self._node_id:
