@@ -1,7 +1,7 @@
 """Extracts one service from a point of an app VM. Pure.
 
 The *extract* is the point of a plain VM with the service's definition, secrets and volumes. Only its root is a new object.
-Its root disk is therefore the app VM's, which `ext4.service_root` reduces to this service's files when it is written out.
+Its root disk is therefore the app VM's, which is reduced to this service's files by a restore, or by `own_root` for an export.
 """
 
 from __future__ import annotations

@@ -74,7 +74,7 @@ def test_a_new_machine_restores_a_service_from_its_file_and_the_app_from_its_tar
         formation("key", "backup", words)
         formation("backup", "target", "add", "usb", usb)
         assert "may" not in output(formation("app", "backup", "shop"))
-        output(formation("backup", "export", "shop-db", file))
+        assert "other services" not in output(formation("backup", "export", "shop-db", file))
         formation("backup", "extract", file, str(tmp_path / "disks"))
         disks = {path.name for path in (tmp_path / "disks").iterdir()}
         assert disks & {"disk.raw", "volume-shop-data.raw", "volume-shop-files.raw"} == {"disk.raw", "volume-shop-data.raw"}

@@ -28,7 +28,7 @@ from formation.backup.ext4.paging import Fill
 from formation.backup.ext4.tool import Poll, keep_running, run_tool
 from formation.core.errors import DecodeError
 
-ROOT_INODE, _JOURNAL_INODE = 2, 8
+ROOT_INODE, JOURNAL_INODE = 2, 8
 # A directory with about a million entries.
 RESPONSE_SIZE_MAX_BYTES = 64 * 1024 * 1024
 # PATH_MAX.
@@ -118,7 +118,7 @@ class FileSystem:
             return not self._lacks_superblock()
         with suppress(DecodeError):
             if replay_journal(self._fd, self._poll, self._fill):
-                return not (self.lost and self.is_damaged(*self.describe([Entry(name=b"", inode=_JOURNAL_INODE)])))
+                return not (self.lost and self.is_damaged(*self.describe([Entry(name=b"", inode=JOURNAL_INODE)])))
         return False
 
     def is_damaged(self, entry: Entry) -> bool:

@@ -78,12 +78,7 @@ def export_backup(
         raise UsageError(f"{words[0]} is a point, and FILE is missing", hint=f"for a file of that name, write ./{words[0]}")
     if len(words) == 1:
         warn_of_later_backup(cli, backups, point)
-    if app_vm := backups.get("app_vm"):
-        cli.out.remark(
-            f"The file has this service's volumes. "
-            f"Its changes to the image's files are only in an export of {own_name(app_vm)}."
-        )
-    elif backups.get("containers") and not no_image:
+    if "app_vm" not in backups and backups.get("containers") and not no_image:
         cli.out.warn("the file will lack the images of the services; export a service, or back up the app to a target")
     secret = decryption_key(cli, key)
     with shown_progress(cli, f"exported and verified {point_text(backups, point)}") as on_progress:
@@ -95,6 +90,8 @@ def export_backup(
             key=secret,
             on_progress=on_progress,
         )
+    if warning := exported.get("warning"):
+        cli.out.warn(warning)
     if pipe is None:
         summary = f"{path}, {format_size(exported['size_bytes'])}"
         cli.out.record({"path": str(path), **exported}, (Column("Wrote", lambda _: summary),), name="path")

@@ -9,12 +9,12 @@ import json
 import time
 from base64 import b64decode
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, TypedDict
+from typing import IO, TYPE_CHECKING, Any, NotRequired, TypedDict
 
 import msgspec
 
@@ -31,8 +31,10 @@ from formation.client.intents import Account, network_id_of, sign_and_submit, si
 from formation.client.node import LINE_SIZE_MAX_BYTES, Client, segment
 from formation.core.errors import (
     ConflictError,
+    DecodeError,
     DeniedError,
     FormationError,
+    HostError,
     NotFoundError,
     UnavailableError,
     UsageError,
@@ -70,6 +72,8 @@ class ExportedPoint(TypedDict):
     vm: str
     point: ShownPoint
     size_bytes: int
+    warning: NotRequired[str]
+    """Why the file of a service also has the roots of its app's other services."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -305,13 +309,26 @@ class Backups:
           UnavailableError: no holder of the point or its image is reachable.
         """
         from formation.client.backups.files import no_progress
+        from formation.client.backups.guest_files import scratch_folder
         from formation.core.files.atomic_write import write_stream
 
         backups, found = self.point(vm, point)
-        file = self.read_point(backups, found, has_image=has_image, key=key, on_progress=on_progress)
-        pieces = (chunk for chunk, _ in file.read("exporting", on_progress or no_progress))
-        size_bytes = write_stream(pieces, target) if isinstance(target, Path) else _write_all(pieces, target)
-        return {"set_id": backups["set_id"], "vm": backups["name"], "point": found, "size_bytes": size_bytes}
+        key, report = key or self._find_signer().key, on_progress or no_progress
+        exported: ExportedPoint = {"set_id": backups["set_id"], "vm": backups["name"], "point": found, "size_bytes": 0}
+        read = partial(self.read_point, backups, found, has_image=has_image, key=key, on_progress=on_progress)
+        with ExitStack() as stack:
+            if (file := read()).has_shared_root:
+                try:
+                    own = file.own_root(stack.enter_context(scratch_folder()), report)
+                except (DecodeError, HostError) as exc:
+                    # Such a file still restores the service.
+                    exported["warning"] = f"the file also has the other services' changes to their images: {exc.message}"
+                    file = read()
+                else:
+                    file = read().with_root(own, key)
+            pieces = (chunk for chunk, _ in file.read("exporting", report))
+            exported["size_bytes"] = write_stream(pieces, target) if isinstance(target, Path) else _write_all(pieces, target)
+        return exported
 
     def read_point(
         self,

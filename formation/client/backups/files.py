@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import IO
 
@@ -16,9 +16,11 @@ from formation.backup.attachment import Attachment, StoredContainer, decode_atta
 from formation.backup.cipher import Cipher
 from formation.backup.ext4.check import replay_journal
 from formation.backup.ext4.service_root import reduce_root
+from formation.backup.ext4.tool import check_sandbox
 from formation.backup.extract import extract_file, extract_service
 from formation.backup.index import decrypt_root
 from formation.backup.keyring import SEALED_KEY_COUNT_MAX, Keyring, seal_keyring
+from formation.backup.own_root import OwnRoot
 from formation.backup.reader import PointManifest, read_manifest, restore_disk, verify_object
 from formation.backup.store import ObjectStore
 from formation.client.copies.contents import invalid_content, unseal
@@ -97,6 +99,11 @@ class VerifiedFile:
         return self.service.vm_id if self.service else self.attachment.container_id
 
     @property
+    def has_shared_root(self) -> bool:
+        """Whether it has one service, and the root disk of an app VM."""
+        return bool(self.container_id) and ROOT_DISK in dict(self.manifest.disks)
+
+    @property
     def root_data(self) -> bytes:
         """The root object."""
         return self._start[1][1].data
@@ -104,8 +111,18 @@ class VerifiedFile:
     def extracted(self, key: KeyPair, *, image: str) -> VerifiedFile:
         """Return a file with only the service that the header names. Reading it reads this one."""
         extract = extract_service(self.root_data, self.keyring, name=self.header.name, image=image)
-        records = (record for _, some in chain([self._start], self._rest) for record in some)
-        return VerifiedFile(extract_file(extract, self.header, records), key, what=self._what)
+        return VerifiedFile(extract_file(extract, self.header, self._records()), key, what=self._what)
+
+    def own_root(self, folder: Path, on_progress: OnProgress) -> OwnRoot:
+        """Read an extract as far as its root disk, and reduce that in an empty directory. Raises `FormationError`."""
+        records = (record for _, some in self.read("reading its root", on_progress) for record in some)
+        with closing(self._rest):
+            check_sandbox()
+            return OwnRoot.build(islice(records, 1, None), self.keyring, self.container_id, folder)
+
+    def with_root(self, own: OwnRoot, key: KeyPair) -> VerifiedFile:
+        """Return an extract with another root disk. Reading it reads this one."""
+        return VerifiedFile(own.put_into(self.header, islice(self._records(), 1, None), self.keyring), key, what=self._what)
 
     def is_extract_of(self, root_data: bytes, *, name: str, image: str) -> bool:
         """Whether it is a service's part of this root. The ids may differ, because another zstd version may have written it."""
@@ -125,7 +142,10 @@ class VerifiedFile:
             on_progress(activity, done_bytes, max(done_bytes, total_bytes))
             yield chunk, records
 
-    def _parse(self, chunks: Iterable[bytes]) -> Iterator[tuple[bytes, list[Record]]]:
+    def _records(self) -> Iterator[Record]:
+        return (record for _, some in chain([self._start], self._rest) for record in some)
+
+    def _parse(self, chunks: Iterable[bytes]) -> Generator[tuple[bytes, list[Record]], None, None]:
         for chunk in chunks:
             yield chunk, self._reader.feed(chunk)
         self._reader.finish()

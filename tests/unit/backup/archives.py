@@ -19,10 +19,18 @@ SPEC = VmSpec(name="db", image="sha256:" + "1" * 64, image_name="hello", vcpus=1
 CONTENT = {0: block_of(1), 1: block_of(2), 100: block_of(1)}
 
 
-def archive_of(folder: Path, *, image_data: bytes = b"image", disks: Any = (), spec: VmSpec = SPEC, **changes: Any) -> bytes:
+def archive_of(
+    folder: Path,
+    *,
+    image_data: bytes = b"image",
+    disks: Any = (),
+    spec: VmSpec = SPEC,
+    attachment: Attachment | None = None,
+    **changes: Any,
+) -> bytes:
     """Return a file with a root disk that has `CONTENT`, and an empty volume. `changes` are fields of the header."""
     store, disks = ObjectStore(folder / "source"), disks or [MemoryDisk(CONTENT), MemoryDisk(name="data")]
-    point = write_point(store, KEYRING, disks, base=None, attachment=encode_attachment(Attachment(spec, b"")))
+    point = write_point(store, KEYRING, disks, base=None, attachment=encode_attachment(attachment or Attachment(spec, b"")))
     fields = {
         "name": SPEC.name,
         "sealed_keys": (seal_keyring(KEYRING, OWNER.public_key),),
