@@ -104,3 +104,23 @@ def test_a_folder_returns_in_place_and_on_a_new_machine(tmp_path):
         salvaged = formation.json("app", "restore", "album", "--from", usb, "--yes", "--salvage")
         assert [(each["volume"], each["path"]) for each in salvaged["damaged_files"]] == [("album-data", "/big")]
         assert formation("vm", "exec", "album-web", "--", "cat", "/data/row").stdout.strip() == "row"
+
+
+def test_a_deleted_files_damaged_backup_is_repaired_from_the_other_target(tmp_path):
+    photos, video = tmp_path / "photos", os.urandom(3 << 20)
+    compose = {"name": "album", "services": {"web": {"image": "idle", "volumes": [f"{photos}:/photos"]}}}
+    write(photos, {"video": video, "notes": b"first"})
+    write(tmp_path / "project", {"Formfile": FORMFILE, "compose.yaml": json.dumps(compose).encode()})
+    with closing(Machines(node_settings=SETTINGS)) as machines:
+        machines.found("home", "attic")
+        formation = Commands(machines.cluster)
+        formation("image", "build", str(tmp_path / "project"))
+        formation("up", "-f", str(tmp_path / "project/compose.yaml"), "--yes")
+        for name in ("usb", "nas"):
+            formation("backup", "target", "add", name, str(tmp_path / name))
+        formation("app", "backup", "album")
+        (photos / "video").unlink()
+        flip(max(tmp_path.glob("usb/folders/*/data/*/*"), key=lambda path: path.stat().st_size))
+        assert "damaged" in output(formation("backup", "target", "check", "usb", status=None))
+        assert "at usb were repaired" in output(formation("app", "backup", "album"))
+        output(formation("backup", "target", "check", "usb"))

@@ -22,6 +22,7 @@ from formation.backup.folders.files import (
     has_own_name,
     is_essential,
 )
+from formation.backup.folders.refill import damaged_files, refill
 from formation.backup.folders.restic import Restic
 from formation.backup.store import storage_errors
 from formation.backup.target.record import FolderRepository, WriterKey, folder_password
@@ -153,6 +154,19 @@ class ResticRepository:
             ledger.is_whole |= _assess(restic, unknown)
             self._save()
         return {each for each in snapshots if each not in present or not ledger.is_whole[each]}
+
+    def repair_from(self, donor: ResticRepository, snapshots: Collection[str]) -> None:
+        """Store what these snapshots have lost of their files, as far as another target's repository has the same files."""
+        if not donor._ledger.essentials:
+            return
+        self.prepare()
+        ledger = self._ledger
+        if files := damaged_files(self._restic(), snapshots):
+            ledger.is_whole = {each: True for each, is_whole in ledger.is_whole.items() if is_whole}
+            ledger.has_garbage = True
+            self._save()
+            refill(self._restic(), donor._restic(), files)
+            self._save()
 
     def prune(self, kept: Collection[str], *, now_ms: int, is_urgent: bool) -> None:
         """Forget all other snapshots. Delete their data if that is due, unless a kept one is damaged."""

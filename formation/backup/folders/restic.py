@@ -82,9 +82,17 @@ class Restic:
     """Whether it ends with the caller anyway."""
 
     def run(
-        self, *arguments: str, on_line: Callable[[bytes], None] = lambda _: None, ignored: re.Pattern[str] | None = None
+        self,
+        *arguments: str,
+        on_line: Callable[[bytes], None] = lambda _: None,
+        ignored: re.Pattern[str] | None = None,
+        stdin: int = subprocess.PIPE,
+        stdout: int = subprocess.PIPE,
     ) -> Outcome:
-        """Run a command, and pass on each line of its output. Error lines that match `ignored` are only counted.
+        """Run a command, and pass on each line of its output, unless `stdout` takes that.
+
+        Args:
+          ignored: error lines that match are only counted.
 
         Raises:
           FormationError: `files` has failed, or restic cannot be started.
@@ -101,13 +109,12 @@ class Restic:
                     errors.append(line.replace(server.password, "…"))
 
         try:
-            with closing(RestServer(self.files)) as server, self._start(server.url, arguments) as process:
-                assert process.stdout is not None
+            with closing(RestServer(self.files)) as server, self._start(server.url, arguments, stdin, stdout) as process:
                 server.start(on_failure=process.kill)
                 reader = threading.Thread(target=collect, args=(process.stderr,), name="restic", daemon=True)
                 reader.start()
                 try:
-                    while line := process.stdout.readline(LINE_SIZE_MAX_BYTES):
+                    while line := process.stdout and process.stdout.readline(LINE_SIZE_MAX_BYTES):
                         on_line(line)
                     process.wait()
                 finally:
@@ -130,12 +137,12 @@ class Restic:
         # Version 0.16 has renamed the command, but accepts this name.
         return replace(self, cache=None).draft("rebuild-index")
 
-    def _start(self, url: str, arguments: tuple[str, ...]) -> subprocess.Popen[bytes]:
+    def _start(self, url: str, arguments: tuple[str, ...], stdin: int, stdout: int) -> subprocess.Popen[bytes]:
         # Less garbage is worth some time on a small machine.
         env = {"RESTIC_REPOSITORY": url, "RESTIC_PASSWORD": self.password, "RESTIC_PROGRESS_FPS": "1", "GOGC": "50"}
         if self.cache is not None:
             env |= {"RESTIC_CACHE_DIR": str(self.cache), "TMPDIR": str(self.cache)}
         guard = () if self.is_sandboxed or sys.platform != "linux" else ("setpriv", "--pdeathsig=KILL")
         options = (f"--option=rest.connections={_CONNECTION_COUNT}", "--no-cache" if self.cache is None else "--cleanup-cache")
-        pipe = subprocess.PIPE
-        return subprocess.Popen((*guard, self.program, *options, *arguments), env=env, stdin=pipe, stdout=pipe, stderr=pipe)
+        command = (*guard, self.program, *options, *arguments)
+        return subprocess.Popen(command, env=env, stdin=stdin, stdout=stdout, stderr=subprocess.PIPE)

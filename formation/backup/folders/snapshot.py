@@ -129,7 +129,7 @@ class Snapshot:
 
     def _extract(self, paths: Sequence[str], target: Path, *, salvages: bool) -> Sequence[str]:
         _clear(target, paths)
-        patterns = (f"--include={_pattern(path)}" for path in paths)
+        patterns = (f"--include={path_pattern(path)}" for path in paths)
         outcome = self._restic.run("restore", self._id, f"--target={target}", *patterns, ignored=_METADATA_ERROR)
         failed = _failed_files(outcome, extracted(target))
         if failed is not None and not failed:
@@ -185,7 +185,8 @@ def as_listed(text: str) -> str:
     return re.sub("[\udc80-\udcff]", UNKNOWN_BYTE, text)
 
 
-def _pattern(path: str) -> str:
+def path_pattern(path: str) -> str:
+    """Return the pattern by which restic finds a path."""
     return posixpath.join(ROOT, re.sub(r"[\\*?\[\]]", r"\\\g<0>", path).replace(UNKNOWN_BYTE, "?")).rstrip("/")
 
 

@@ -53,6 +53,23 @@ async def verify_folders(
     return FolderHealth(damaged=frozenset(damaged), read_bytes=read_bytes, size_bytes=size_bytes)
 
 
+async def repair_folders(
+    local: LocalNode,
+    connection: TargetConnection,
+    target: OwnTarget,
+    saved: Iterable[SavedFolder],
+    *,
+    donor: OwnTarget,
+    donor_connection: TargetConnection,
+) -> None:
+    """Complete the damaged snapshots from another target of this node, which is only read and needs no lock."""
+    for known, snapshots in _by_repository(saved).values():
+        repository = await open_repository(local, connection, target, known)
+        if damaged := await connection.run(repository.damaged, snapshots):
+            other = await open_repository(local, donor_connection, donor, FolderRepository(name=known.name))
+            await connection.run(repository.repair_from, other, damaged)
+
+
 async def prune_folders(
     local: LocalNode,
     connection: TargetConnection,

@@ -18,7 +18,7 @@ from formation.core.spec import VmSpec
 from formation.node.features.backups.folders.peers import run_task
 from formation.node.features.backups.folders.saving import save_folders
 from formation.node.features.backups.folders.serving import FileService
-from formation.node.features.backups.folders.upkeep import prune_folders, verify_folders
+from formation.node.features.backups.folders.upkeep import prune_folders, repair_folders, verify_folders
 from formation.node.features.backups.targets.connection import Connection
 from formation.vmm.devices.folders.offers import FolderOffers, Offer
 from tests.unit.node.nodes import USER
@@ -50,7 +50,7 @@ class Home:
         self.storage, self.offers, self._count = Directory(str(self.usb)), FolderOffers(root / "data"), 0
         self.access = Access(location=str(self.usb))
         read_marker(self.storage, may_create=True)
-        self.target = SimpleNamespace(id="usb", key=WriterKey.derive(USER, "attic"))
+        self.target = SimpleNamespace(id=Path(usb).name, key=WriterKey.derive(USER, "attic"))
         self.local = SimpleNamespace(
             node_id="attic",
             settings=SimpleNamespace(data_dir=root / "data"),
@@ -101,6 +101,10 @@ class Home:
     async def verify(self, *saved, share=1.0):
         with self.connect() as connection:
             return await verify_folders(self.local, connection, self.target, saved, share=share)
+
+    async def repair_from(self, other, *saved):
+        with self.connect() as connection, other.connect() as theirs:
+            await repair_folders(self.local, connection, self.target, saved, donor=other.target, donor_connection=theirs)
 
     async def prune(self, *saved, is_urgent=False):
         with self.connect() as connection:

@@ -13,19 +13,21 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from bench.macro.s3_server import CREDENTIALS, SECRET, s3_server
+from bench.macro.s3_server import KEY_ID, SECRET, s3_server
 from formation.backup.folders.browse import copy_from_folder, find_folder, list_folder
 from formation.backup.folders.snapshot import remove
 from formation.backup.target.location import Access
 from formation.backup.target.rclone import open_storage
 from formation.backup.target.record import folder_password
 from formation.backup.target.storage import DeletionDeniedError, Directory, TargetFullError, read_marker
+from formation.client.backups.credentials import find_access
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError
 from formation.core.share import folder_share_name
 from formation.core.units import MIB
 from formation.node.features.backups.folders.upkeep import folder_failure
 from formation.vmm.devices.folders.hidden import REPLACED
 from tests.debian_packages import prefix_once, unpack
+from tests.target_servers import openssh_server
 from tests.unit.node.features.backups.folders.home import Home, contents, flip, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")]
@@ -42,6 +44,13 @@ async def home(tmp_path):
     await home.offer()
     write(home.photos, FILES)
     return home
+
+
+@pytest.fixture(params=["installed", "trixie"])
+def any_restic(request, monkeypatch):
+    if (suite := request.param) != "installed":
+        fill = lambda prefix: unpack(suite, "restic", into=prefix, has_dependencies=False)  # noqa: E731
+        monkeypatch.setenv("PATH", f"{prefix_once(f'restic-{suite}', 'usr/bin/restic', fill)}/usr/bin", prepend=os.pathsep)
 
 
 @contextmanager
@@ -240,6 +249,29 @@ async def test_the_next_backup_heals_earlier_ones(home, kind):
 
 
 @deep
+async def test_a_file_that_the_folder_no_longer_has_is_repaired_from_another_target(home, tmp_path, any_restic):
+    files = {'2024/v"[1]': os.urandom(5 * MIB), "note": b"first"}
+    write(home.photos, files)
+    (other := Home(tmp_path, usb="second")).offers = home.offers
+    first, _ = await home.back_up(), await other.back_up()
+    (home.photos / '2024/v"[1]').unlink()
+    write(home.photos, {"note": b"second"})
+    flip(home.stored("data")[0])
+    await home.verify(first)
+    second, _ = await home.back_up(), await other.back_up()
+    assert (await home.verify(first, second)).damaged == {first.snapshots[0].id}
+    before = contents(other.usb)
+    await home.repair_from(other, first, second)
+    assert (contents(other.usb), (await home.verify(first, second)).damaged) == (before, set())
+    await home.prune(first, second, is_urgent=True)
+    assert len(home.stored("snapshots")) == 2
+    for path in (home.photos, other.usb):
+        shutil.rmtree(path)
+    await home.restore(first, operator=os.geteuid())
+    assert contents(home.photos) == FILES | files
+
+
+@deep
 @as_root
 async def test_a_full_target_gets_its_space_back_and_can_be_pruned(tmp_path):
     with mounted(tmp_path / "usb"):
@@ -304,12 +336,8 @@ async def test_files_that_come_and_go_do_not_fail_a_backup(home):
 
 
 @deep
-@pytest.mark.parametrize("suite", [None, "trixie"])
-async def test_a_lost_directory_listing_costs_only_its_directory(home, tmp_path, monkeypatch, suite):
+async def test_a_lost_directory_listing_costs_only_its_directory(home, tmp_path, any_restic):
     """Debian 13's restic panics where the others report an error."""
-    if suite is not None:
-        fill = lambda prefix: unpack(suite, "restic", into=prefix, has_dependencies=False)  # noqa: E731
-        monkeypatch.setenv("PATH", f"{prefix_once(f'restic-{suite}', 'usr/bin/restic', fill)}/usr/bin", prepend=os.pathsep)
     write(home.photos, {"2024/video": os.urandom(MIB)})
     await home.back_up()
     listings = home.stored("data")[-1]
@@ -327,24 +355,41 @@ async def test_a_lost_directory_listing_costs_only_its_directory(home, tmp_path,
         await home.restore(saved)
 
 
+@contextmanager
+def s3(folder):
+    if not shutil.which("weed"):
+        pytest.skip("needs SeaweedFS")
+    with s3_server(folder / "s3") as port:
+        yield Access(location=f"s3:http://127.0.0.1:{port}/home/backups", key_id=KEY_ID, secret=SECRET)
+
+
+@contextmanager
+def sftp(folder):
+    with openssh_server(folder) as (port, _):
+        yield find_access(f"sftp://root@127.0.0.1:{port}{folder}/backups", folder / "user")
+
+
 @deep
-@pytest.mark.skipif(not (shutil.which("rclone") and shutil.which("weed")), reason="needs rclone and SeaweedFS")
-async def test_a_folder_returns_from_s3_after_pruning(home, tmp_path):
-    with s3_server(tmp_path / "s3") as port:
-        location = f"s3:http://127.0.0.1:{port}/home/backups"
-        home.access = Access(location=location, key_id=CREDENTIALS["AWS_ACCESS_KEY_ID"], secret=SECRET)
-        with closing(open_storage(home.access)) as home.storage:
-            home.storage.prepare(may_create=True)
-            read_marker(home.storage, may_create=True)
-            write(home.photos, {"video": os.urandom(20 * MIB)})
-            assert not (await home.back_up()).error
-            (home.photos / "video").unlink()
-            await home.prune(saved := await home.back_up())
-            health = await home.verify(saved)
-            assert not health.damaged
-            assert health.read_bytes == health.size_bytes < MIB
-            shutil.rmtree(home.photos)
-            await home.restore(saved, operator=os.geteuid())
+@pytest.mark.skipif(not shutil.which("rclone"), reason="needs rclone")
+@pytest.mark.parametrize("server", [s3, pytest.param(sftp, marks=as_root)])
+async def test_a_folder_returns_from_a_server_after_a_repair_and_pruning(home, tmp_path, server):
+    with server(tmp_path) as home.access, closing(open_storage(home.access)) as home.storage:
+        home.storage.prepare(may_create=True)
+        read_marker(home.storage, may_create=True)
+        write(home.photos, {"video": os.urandom(20 * MIB)})
+        first = await home.back_up()
+        sizes = home.storage.list(packs := f"folders/{first.repository.name}/data")
+        largest = max(sizes, key=sizes.get)
+        home.storage.write(f"{packs}/{largest[:2]}/{largest}", [b"cut short"])
+        assert (await home.verify(first)).damaged
+        assert not (await home.verify(first, await home.back_up())).damaged
+        (home.photos / "video").unlink()
+        await home.prune(saved := await home.back_up())
+        health = await home.verify(saved)
+        assert not health.damaged
+        assert health.read_bytes == health.size_bytes < MIB
+        shutil.rmtree(home.photos)
+        await home.restore(saved, operator=os.geteuid())
     assert contents(home.photos) == FILES
 
 
