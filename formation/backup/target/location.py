@@ -10,6 +10,7 @@ import msgspec
 from formation.core.errors import UsageError
 
 FORMS = "give a directory, s3://BUCKET/PREFIX, s3:https://HOST/BUCKET/PREFIX, sftp://USER@HOST/PATH or sftp://USER@HOST/~/PATH"
+LOCK_PERMISSIONS = "s3:GetBucketObjectLockConfiguration, s3:GetObjectRetention and s3:PutObjectRetention"
 SSH_PORT = 22
 # An RSA key of 8,192 bits takes 6 KiB.
 CREDENTIAL_LENGTH_MAX = 16 * 1024

@@ -15,19 +15,21 @@ from base64 import b64encode
 from collections import deque
 from collections.abc import Mapping, MutableSequence, Sequence
 from contextlib import closing
+from functools import lru_cache
 from http.client import HTTPConnection, HTTPException
 
 import msgspec
 
+from formation.backup.target.bucket import Bucket
 from formation.backup.target.directory_process import DirectoryProcess
-from formation.backup.target.location import Access, Location, parse_location
+from formation.backup.target.location import LOCK_PERMISSIONS, Access, Location, parse_location
 from formation.backup.target.pack import PACK_SIZE_BYTES
 from formation.backup.target.storage import MARKER_FOLDER, DeletionDeniedError, Disk, Storage, TargetFullError
 from formation.backup.target.watch import Watched
-from formation.core.errors import HostError, NotFoundError, UnavailableError
+from formation.core.errors import FormationError, HostError, NotFoundError, UnavailableError
 from formation.core.linux.packages import find_program, install_hint
 from formation.core.linux.syscalls import memfd_create
-from formation.core.units import MIB
+from formation.core.units import KIB, MIB, format_count
 
 START_TIMEOUT_S = 90.0
 # rclone gives up a silent connection well before this.
@@ -39,6 +41,11 @@ LISTING_SIZE_MAX_BYTES = 64 * MIB
 # Each concurrent request to an SFTP server is a login. `ufw limit` allows five in 30 s, and a Hetzner Storage Box ten at once.
 SFTP_REQUEST_COUNT_MAX = 2
 S3_REQUEST_COUNT_MAX = 8
+# rclone keeps this many packets of 32 KiB in flight, and so reads that far beyond the end of each range. Its default of 64
+# would fetch 2 MiB for the head of each pack. This still gives each login 17 MB/s at a round trip of 30 ms.
+SFTP_PACKET_COUNT = 16
+# The blocks of an almost empty disk take a few bytes each, and lie side by side. A window serves hundreds of them.
+WINDOW_SIZE_BYTES, WINDOW_COUNT_MAX, SMALL_READ_MAX_BYTES = 256 * KIB, 16, 32 * KIB
 # rclone holds a file of this size in memory: a pack, which restic may end with a chunk of 8 MiB.
 BUFFERED_SIZE_MAX_BYTES = PACK_SIZE_BYTES + 9 * MIB
 _EXIT_NO_DIRECTORY = 3
@@ -99,6 +106,7 @@ class Rclone:
         self._password, self._port, self._cause = os.urandom(16).hex(), 0, ""
         self._log: deque[_LogLine] = deque(maxlen=_LOG_LINE_COUNT_MAX)
         self._turns = threading.Semaphore(SFTP_REQUEST_COUNT_MAX if location.kind == "sftp" else S3_REQUEST_COUNT_MAX)
+        self._window = lru_cache(WINDOW_COUNT_MAX)(lambda path, at: self._read(path, at, WINDOW_SIZE_BYTES))
         self._processes: list[subprocess.Popen[bytes]] = []
         self._started, self._closed = threading.Event(), threading.Event()
         threading.Thread(target=self._serve, name="rclone", daemon=True).start()
@@ -116,7 +124,13 @@ class Rclone:
             raise self._failure(f"the listing is invalid or too long: {exc}") from exc
 
     def read(self, path: str, offset: int, size_bytes: int) -> bytes:
-        """See `Storage`."""
+        """See `Storage`. A read from a file's start, as for a verification, always reaches the server."""
+        inner = offset % WINDOW_SIZE_BYTES
+        if self._location.kind == "sftp" and offset and size_bytes <= min(SMALL_READ_MAX_BYTES, WINDOW_SIZE_BYTES - inner):
+            return self._window(path, offset - inner)[inner : inner + size_bytes]
+        return self._read(path, offset, size_bytes)
+
+    def _read(self, path: str, offset: int, size_bytes: int) -> bytes:
         with self._turns:
             return self._request("GET", path, {"Range": f"bytes={offset}-{offset + size_bytes - 1}"}, size_bytes)
 
@@ -133,11 +147,13 @@ class Rclone:
         headers = {} if is_buffered else {"Content-Length": str(size_bytes)}
         with self._turns:
             self._request("POST", path, headers, 0, pieces)
+        self._window.cache_clear()
 
     def delete(self, path: str) -> None:
         """See `Storage`."""
         with self._turns:
             self._request("DELETE", path, {}, 0)
+        self._window.cache_clear()
 
     def probe(self) -> Disk | None:
         """See `Storage`."""
@@ -161,9 +177,19 @@ class Rclone:
             notes.append(
                 "the bucket keeps deleted files, so pruning frees nothing unless a lifecycle rule expires old versions"
             )
+            notes += self._lock_notes()
         if self._location.host.endswith(".wasabisys.com"):
             notes.append("Wasabi bills each file for at least 90 days, even if it is pruned; --every 1d stores fewer changes")
         return tuple(notes)
+
+    def _lock_notes(self) -> Sequence[str]:
+        try:
+            lock = Bucket(self._access).lock()
+        except FormationError:
+            return [f"if the bucket has object lock, the node can extend the locks only with {LOCK_PERMISSIONS}"]
+        if lock is None:
+            return []
+        return [f"the bucket locks files for {format_count(lock.days, 'day')}, which the node renews for those that it keeps"]
 
     def close(self) -> None:
         """See `Storage`."""
@@ -308,4 +334,5 @@ class Rclone:
             "SHELL_TYPE": "none",
             "DISABLE_HASHCHECK": "true",
             "SET_MODTIME": "false",
+            "CONCURRENCY": str(SFTP_PACKET_COUNT),
         }

@@ -4,12 +4,9 @@ import hashlib
 import json
 import os
 import shutil
-import socketserver
-import subprocess
 import sys
-import threading
 from base64 import b64encode
-from contextlib import closing, contextmanager
+from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
@@ -24,14 +21,11 @@ from formation.backup.target.storage import DeletionDeniedError, TargetFullError
 from formation.client.backups.credentials import find_access
 from formation.core.errors import NotFoundError
 from formation.core.units import MIB
-from tests.e2e.conftest import wait_for
 from tests.runner.tiers import sweep
-from tests.ssh_server import sshd_command, sshd_prefix
+from tests.target_servers import SECRET, Relay, minio_server, openssh_server, serving
 from tests.unit.backup.test_targets import Site
-from tests.unit.net.ingress.world import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("rclone"), reason="needs rclone")]
-SECRET = "only-for-this-test"
 # `./bootstrap test --deep` installs it.
 NEWEST_RCLONE = Path(sys.prefix, "rclone/bin/rclone")
 # The host folders of an app can have files of each size.
@@ -44,16 +38,6 @@ def rclone(request, monkeypatch):
         if not NEWEST_RCLONE.exists():
             pytest.skip("needs the newest rclone")
         monkeypatch.setenv("PATH", f"{NEWEST_RCLONE.parent}:{os.environ['PATH']}")
-
-
-@contextmanager
-def serving(server):
-    with server:
-        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        try:
-            yield server.server_address[1]
-        finally:
-            server.shutdown()
 
 
 def bucket(port, name, user="owner"):
@@ -104,28 +88,8 @@ def test_uploads_have_a_checksum_and_no_request_names_a_version(size_bytes):
 
 @pytest.fixture
 def minio(tmp_path_factory):
-    """Yield the server's port, and a function that runs its client."""
-    if not (shutil.which("minio") and shutil.which("mc")):
-        pytest.skip("needs MinIO and its client")
-    folder, port = tmp_path_factory.mktemp("minio"), free_port()
-    env = os.environ | {
-        "MINIO_ROOT_USER": "owner",
-        "MINIO_ROOT_PASSWORD": SECRET,
-        "MINIO_UPDATE": "off",
-        "MINIO_BROWSER": "off",
-    }
-    env |= {"MC_CONFIG_DIR": str(folder / "mc"), "MC_HOST_s3": f"http://owner:{SECRET}@127.0.0.1:{port}"}
-
-    def mc(command, check=True):
-        return subprocess.run(["mc", *command.split()], env=env, check=check).returncode == 0
-
-    command = ["minio", "server", f"--address=127.0.0.1:{port}", "--certs-dir=certs", "objects"]
-    with subprocess.Popen(command, env=env, cwd=folder) as server:
-        try:
-            wait_for(lambda: mc("ls s3", check=False), what="MinIO responds")
-            yield port, mc
-        finally:
-            server.kill()
+    with minio_server(tmp_path_factory.mktemp("minio")) as server:
+        yield server
 
 
 def check_each_size(storage):
@@ -153,7 +117,7 @@ def test_a_bucket_is_created_only_on_request_and_its_quota_is_recognized(minio):
     with bucket(port, "typo") as storage:
         with pytest.raises(NotFoundError, match="no bucket 'typo'"):
             storage.prepare(may_create=False)
-        assert not mc("ls s3/typo", check=False)
+        assert mc("ls s3/typo", check=False) is None
         assert "was created" in storage.prepare(may_create=True)[0]
         assert check_writable(storage)
         mc("quota set s3/typo --size 1MiB")
@@ -185,18 +149,7 @@ def test_a_key_needs_only_to_list_read_and_write(minio, tmp_path, monkeypatch):
 @pytest.mark.parametrize("is_known", [True, False])
 def test_openssh_needs_few_logins_and_any_one_host_key_and_can_be_full(tmp_path, monkeypatch, is_known):
     monkeypatch.setenv("HOME", str(tmp_path))
-    for name, kind in {"first": "ed25519", "second": "ecdsa", "user": "ed25519"}.items():
-        subprocess.run(["ssh-keygen", "-q", "-t", kind, "-N", "", "-f", tmp_path / name], check=True)
-    (tmp_path / "config").write_text(f"AuthorizedKeysFile {tmp_path}/user.pub\nStrictModes no\nSubsystem sftp internal-sftp\n")
-    sshd = sshd_command(sshd_prefix(), tmp_path, "-i", "-f", "config", "-h", "first", "-h", "second")
-    logins = []
-
-    def log_in(client, *_):
-        """Each login has its own, small /run."""
-        logins.append(client)
-        subprocess.run(sshd, stdin=client, stdout=client, cwd=tmp_path, check=False)
-
-    with serving(socketserver.ThreadingTCPServer(("127.0.0.1", 0), log_in)) as port:
+    with openssh_server(tmp_path) as (port, logins):
         if is_known:
             (tmp_path / ".ssh").mkdir()
             (tmp_path / ".ssh/known_hosts").write_text(f"[127.0.0.1]:{port} {(tmp_path / 'first.pub').read_text()}")
@@ -208,3 +161,19 @@ def test_openssh_needs_few_logins_and_any_one_host_key_and_can_be_full(tmp_path,
             (tmp_path / "target/small").symlink_to("/run")
             with pytest.raises(TargetFullError):
                 storage.write("small/pack", [bytes(16 * MIB)])
+
+
+@pytest.mark.deep("backups")
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_small_reads_over_sftp_download_little(tmp_path):
+    """A restore reads the head of each pack, and about a hundred tiny blocks of each volume."""
+    (tmp_path / "pack").write_bytes(pack := os.urandom(8 * MIB + 1000))
+    with openssh_server(tmp_path) as (port, _), closing(Relay(port)) as relay:
+        access, received = find_access(f"sftp://root@127.0.0.1:{relay.server_address[1]}{tmp_path}", tmp_path / "user"), []
+        relay.hold = lambda data: received.append(len(data))
+        with closing(open_storage(access)) as storage:
+            for offset in (*range(0, 30_000, 300), 8 * MIB - 100, 8 * MIB + 900):
+                assert storage.read("pack", offset, 300) == pack[offset : offset + 300]
+            assert sum(received) < 2 * MIB
+            storage.write("pack", [pack[::-1]])
+            assert storage.read("pack", 300, 300) == pack[::-1][300:600]

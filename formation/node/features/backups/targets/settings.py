@@ -75,6 +75,12 @@ class StoredTarget(TargetSettings, frozen=True, kw_only=True):
     folders_verified_ms: int = 0
     downloads: dict[str, int] = msgspec.field(default_factory=dict)
     """The bytes that scheduled verification has read in the latest month, by `month_of`."""
+    tended_ms: int = 0
+    """When a bucket's locks and unfinished uploads were last examined."""
+    locked_until_ms: int = 0
+    """The time to which the locks of this node's files were last extended; 0: never, or the bucket has none."""
+    lock_error: str = ""
+    parts_error: str = ""
 
     @property
     def disk(self) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from formation.backup.target.location import LOCK_PERMISSIONS
 from formation.backup.target.verification import DAY_MS, MONTH_MS, monthly_bytes
 from formation.core.app import AppRecord
 from formation.core.units import format_count, format_size
@@ -56,6 +57,9 @@ def target_problems(target: StoredTarget, now_ms: int) -> Iterator[Problem]:
     if target.size_bytes and now_ms - target.seen_ms > max(MONTH_MS, 1000 * (target.away_s or 0)):
         text = f"the backups at {target.name} have not been verified for a month, because it could not be reached"
         yield _problem(target, "/unseen", text, f"formation backup target check {target.name}")
+    if target.lock_error:
+        text = f"the object locks at {target.name} were not extended, so unchanged data loses its lock: {target.lock_error}"
+        yield _problem(target, "/locks", text, f"check the network, and allow its key {LOCK_PERMISSIONS}")
     if target.verify_limit_bytes is None and (text := _limit_text(target)):
         yield _problem(target, "/limit", text, f"to raise or accept the limit, {ADD_AGAIN} and --verify-limit SIZE")
 
@@ -65,6 +69,8 @@ def target_notes(target: StoredTarget, now_ms: int) -> list[str]:
     notes = [f"{problem.text} ({problem.hint})" for problem in target_problems(target, now_ms)]
     if target.verify_limit_bytes is not None and (text := _limit_text(target)):
         notes.append(text)
+    if target.parts_error:
+        notes.append(f"{target.name} keeps unfinished uploads, which a lifecycle rule can delete: {target.parts_error}")
     if not target.may_delete:
         notes.append(f"{target.name} does not let this node delete files, so expired backups stay there")
     return notes

@@ -11,6 +11,7 @@ from formation.backup.target.verification import CYCLE_MS, DAY_MS, up_to
 from formation.backup.target.watch import SilentTargetError
 from formation.core.errors import FormationError
 from formation.node.features.backups.targets.settings import Health, StoredTarget
+from formation.node.features.backups.targets.upkeep.bucket import is_bucket_due, tend_bucket
 from formation.node.features.backups.targets.upkeep.inspection import (
     SLICE_SIZE_BYTES,
     assess,
@@ -28,15 +29,18 @@ REPAIR_RETRY_MS = DAY_MS
 
 
 def is_sweep_due(target: StoredTarget, now_ms: int) -> bool:
-    """Whether to look for backups that need verification."""
-    return abs(now_ms - target.swept_ms) >= _interval_ms(target)
+    """Whether to look for backups that need verification or longer locks."""
+    return abs(now_ms - target.swept_ms) >= _interval_ms(target) or is_bucket_due(target, now_ms)
 
 
 async def sweep(visit: Visit, repairs: Repairs) -> None:
     """Verify and repair the app that has waited longest, if any is due. Each takes a turn, so that backups get theirs."""
     now_ms = visit.local.now_ms()
-    visit.entry.update(swept_ms=now_ms)
+    tends = is_bucket_due(visit.target, now_ms)
+    visit.entry.update(swept_ms=now_ms, tended_ms=now_ms if tends else visit.target.tended_ms)
     await visit.begin()
+    if tends:
+        await tend_bucket(visit.entry, now_ms)
     target = visit.target
     healths = {app: target.health.get(app, Health()) for app in visit.apps}
     due = [app for app, health in healths.items() if _is_behind(target, health, now_ms)]
@@ -66,12 +70,15 @@ async def repair_app(visit: Visit, app: str, repairs: Repairs, *, is_requested: 
     health, now_ms = visit.target.health.get(app, Health()), visit.local.now_ms()
     if not health.damaged_ms:
         return
+    is_due = is_requested or abs(now_ms - health.repair_tried_ms) >= REPAIR_RETRY_MS
     async with _noting_failure(visit, app, "repaired"):
         if visit.damaged_snapshots:
             await inspect_folders(visit, (await visit.saved_folders())[0], 0.0)
+        if visit.damaged_snapshots and is_due:
+            await repairs.repair_libraries(visit)
         async with visit.repository(app) as repository:
             damaged = await assess(visit, repository, app)
-            if damaged and (is_requested or abs(now_ms - health.repair_tried_ms) >= REPAIR_RETRY_MS):
+            if damaged and is_due:
                 await _read_again(visit, repository)
                 await repairs.repair(visit, repository, damaged)
                 await assess(visit, repository, app)
