@@ -2,12 +2,8 @@
 
 import os
 import re
-import select
 import shutil
-import socket
-import socketserver
-import threading
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
@@ -19,6 +15,7 @@ from formation.cli.demo.machines import Machines
 from tests.e2e.app_images import hub_mirror
 from tests.e2e.conftest import Commands
 from tests.e2e.test_compose import NEEDS_BUILDERS, NEEDS_REGISTRY, PATIENCE_S, Notes, builder_environment
+from tests.target_servers import Relay
 
 pytestmark = [
     pytest.mark.deep("backups"),
@@ -32,28 +29,6 @@ pytestmark = [
 ]
 
 KILL_COUNT = 10
-
-
-class Relay(socketserver.ThreadingTCPServer):
-    """Passes connections on to the S3 server, and shows `watch` what is sent there."""
-
-    daemon_threads = True
-
-    def __init__(self, port):
-        super().__init__(("127.0.0.1", 0), None)
-        self.port, self.watch = port, lambda _: None
-        threading.Thread(target=self.serve_forever, daemon=True).start()
-
-    def finish_request(self, client, _):
-        with suppress(OSError), socket.create_connection(("127.0.0.1", self.port)) as server:
-            while data := (source := select.select([client, server], [], [])[0][0]).recv(65_536):
-                (server if source is client else client).sendall(data)
-                if source is client:
-                    self.watch(data)
-
-    def close(self):
-        self.shutdown()
-        self.server_close()
 
 
 def kill_during_backup(machines, notes, relay, amount, weigh):

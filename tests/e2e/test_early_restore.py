@@ -40,6 +40,12 @@ class Notes:
     def run(self, script):
         return self("vm", "exec", "notes-db", "--", "sh", "-ec", script).strip()
 
+    def fill(self):
+        """Write enough for an early start."""
+        # An odd size keeps the blocks from repeating.
+        self.run("cd /data; head -c 1048583 /dev/urandom >part; for n in $(seq 280); do cat part; done >large")
+        self.run("cd /data; md5sum large >sum; echo saved >note; sync")
+
     @contextmanager
     def restoring(self, *options):
         """Yield a function that waits for a line of the command, and then press Ctrl-C."""
@@ -77,9 +83,7 @@ def notes(tmp_path_factory):
         notes = Notes(Commands(network), tmp_path_factory.mktemp("disk") / "usb")
         notes("image", "build", str(project))
         notes("up", "-f", str(project / "compose.yaml"))
-        # An odd size keeps the blocks from repeating.
-        notes.run("cd /data; head -c 1048583 /dev/urandom >part; for n in $(seq 280); do cat part; done >large")
-        notes.run("cd /data; md5sum large >sum; echo saved >note; sync")
+        notes.fill()
         notes("backup", "target", "add", "usb", str(notes.usb))
         notes("app", "backup", "notes")
         yield notes

@@ -161,6 +161,19 @@ def test_a_failover_serves_at_once_and_is_copied_only_when_it_is_complete(vm):
 
 
 @deep
+@pytest.mark.xfail(strict=True, reason="no point can be taken of an incomplete disk")
+def test_the_writes_after_an_early_start_get_a_copy_during_the_transfer():
+    async def story(scene):
+        await scene.recover(scene.third)
+        number = scene.backups.last_number
+        await more_rows(scene.world)
+        await until(lambda: scene.backups.last_number > number or not incomplete_files(scene.world))
+        assert incomplete_files(scene.world), "the first point has waited for the transfer"
+
+    play(story)
+
+
+@deep
 def test_a_failover_during_the_restore_of_a_service_does_not_bring_back_the_replaced_data():
     async def story(scene):
         world, point = scene.world, scene.backups.points[-1]

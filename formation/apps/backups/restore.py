@@ -135,6 +135,9 @@ class Restore:
             self._report("note", "", f"{session.name} runs, and you can use it while the rest of its data arrives")
             next(poll(on_running))
             self._report("note", "", "keep the backup connected until then; Ctrl-C does not stop the transfer")
+            self._report(
+                "note", "", "meanwhile, what it writes has no copy or backup, and it waits whenever its node is stopped"
+            )
         try:
             await_data(session, self._report, replaced.transfer_id)
         except DamagedDataError as exc:
