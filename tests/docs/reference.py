@@ -27,7 +27,8 @@ unknown settings.
 
 A line such as `#since 0.3.0: route_ports = "on"` **is in effect**, unless a plain line sets the same name. Clients up to 0.3.0
 reject a setting that is newer than they are, and take this form for a comment. `init` and `join` use it. Use it too for each
-setting with a release below, if a program on the machine brings an older client.
+setting with a release below, if a program on the machine brings an older client. The line `since-… = {}` is Formation's copy of
+these lines, from which it restores them after a TOML library has dropped the file's comments.
 
 ```toml
 [node]
