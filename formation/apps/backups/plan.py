@@ -56,8 +56,10 @@ class RestorePlan:
     """What would be replaced or differ. Such a plan is applied only with `yes`."""
     notes: tuple[str, ...] = ()
     """What else its owner should know about the backup."""
+    has_rival: bool = False
+    """Whether a note names another machine whose backup may be the right one. A terminal then asks, and a script goes on."""
     objection: ConflictError | None = None
-    """The backup has far less than the data that it would replace. `yes` does not confirm that; its exact time does."""
+    """The backup may lack the data that it would replace. `yes` does not confirm that; its exact time does."""
 
     # The backup.
     found: Found = field(repr=False)
@@ -196,6 +198,7 @@ def plan_restore(
         name=session.name,
         questions=start.questions,
         notes=start.notes,
+        has_rival=search.choice.has_rival,
         objection=None if start.attempt.replaced else _objection(given, search.choice, changes),
         found=changes.found,
         key=key,

@@ -1,7 +1,7 @@
 """Decides which of the backups at targets a restore means, and what its owner must know about that one. Pure.
 
 A finding has one of three weights. A *note* is shown. A *question* needs a confirmation, which `--yes` gives. An *objection*
-means that either of two backups may be the right one, so the owner must name one by its time or its machine.
+means that the backup lacks data which another one has, or may have, so the owner must name one by its time.
 """
 
 from __future__ import annotations
@@ -73,10 +73,12 @@ class Choice:
     libraries: Found | None = None
     """With a point of the cluster, which has no libraries: the backup at a target that has them."""
     notes: list[str] = field(default_factory=list)
+    has_rival: bool = False
+    """Whether a note names another machine whose backup may be the right one."""
     questions: list[str] = field(default_factory=list)
     objections: list[FormationError] = field(default_factory=list)
     losses: list[str] = field(default_factory=list)
-    """The questions that say that it has far less data than the app has or had. `--yes` lets it replace no data."""
+    """The findings by which it may not be the app's data, such as a far smaller size. `--yes` lets it replace no data."""
 
     def add_loss(self, text: str, wanted: Wanted) -> None:
         """Add such a question. An owner who has given the backup's exact time has chosen it."""
@@ -216,20 +218,20 @@ class Selection:
             text = (
                 f"machine {other.machine} has also made backups of {found.backup.app}, the last at {time_text(other.until_ms)}"
             )
-            hint = f"choose with --machine {_short_id(found)} or --machine {_short_id(other)}; --list shows their backups"
             # A new machine that ran `up` before the restore has made backups of an empty app.
             is_successor = found.until_ms - first_ms < SETTLED_AFTER_MS and not is_named
             loss = next(self._losses(other, found.backup), None) if is_successor else None
-            if other.writer in rivals and other.until_ms >= first_ms:
-                message = f"machines {found.machine} and {other.machine} both make backups of {found.backup.app}"
-                choice.objections.append(ConflictError(message, hint=hint))
-            elif loss is not None:
+            if loss is not None:
                 message = f"the last backup by machine {found.machine} {loss.text} the one by machine {other.machine}"
                 choice.add_loss(f"{message}; --machine {_short_id(other)} chooses that one", self._wanted)
+            elif other.writer in rivals and other.until_ms >= first_ms:
+                message = f"machines {found.machine} and {other.machine} both make backups of {found.backup.app}"
+                choice.notes.append(f"{message}; --machine {_short_id(other)} chooses that of the latter")
+                choice.losses.append(choice.notes[-1])
+                choice.has_rival = True
             else:
-                needs_answer = other.writer in rivals or (other.until_ms > found.until_ms and not is_named)
-                findings = choice.questions if needs_answer else choice.notes
-                findings.append(f"{text}; --machine {_short_id(other)} chooses that one")
+                choice.notes.append(f"{text}; --machine {_short_id(other)} chooses that one")
+                choice.has_rival |= other.writer in rivals or (other.until_ms > found.until_ms and not is_named)
 
     def _report_unreadable(self, choice: Choice) -> None:
         found = choice.found

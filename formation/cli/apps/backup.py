@@ -124,7 +124,7 @@ def restore_app(
     refusal = UsageError("this restore needs a confirmation; nothing was changed", hint="confirm it with --yes")
     if not (yes or plan.questions or cli.is_interactive()):
         plan = plan.unconfirmed()
-    if (plan.questions or plan.saved_access.questions) and not yes:
+    if (plan.questions or plan.saved_access.questions or (plan.has_rival and cli.is_interactive())) and not yes:
         if not is_confirmed(cli, "Restore it?", refusal=refusal):
             return 1
         plan = replace(plan, objection=None)

@@ -176,7 +176,8 @@ def add_target(
         drill_every_s=_parse_drill_interval(drill_every),
     )
     try:
-        added = add(create=create, **schedule)
+        # A script cannot be asked. It gets a new target's bucket, with a warning.
+        added = add(create=create if create or cli.is_interactive() else None, **schedule)
     except FormationError as exc:
         if create or not cli.is_interactive() or not exc.hint.endswith("add --create"):
             raise

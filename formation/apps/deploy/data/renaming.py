@@ -1,7 +1,7 @@
 """Notices that a new app may be an existing one under another name, and would start without that one's data.
 
-A script that deploys a second copy must keep working. So `up` needs a confirmation only if the same files now give another
-name. If the caller has selected the name, or the app merely resembles another one, it asks on a terminal, and otherwise warns.
+A script that deploys a second copy must keep working. So `up` needs a confirmation only if a directory was renamed, or if the
+files of an app that is down now give another name. In the other cases it asks on a terminal, and otherwise warns.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import NamedTuple
 from formation.apps.planning.observed import Observed
 from formation.apps.planning.steps import Target
 from formation.compose.definition import AppDefinition
-from formation.core.app import AppRecord, ServiceRelease, is_auxiliary, is_clone, volume_paths
+from formation.core.app import AppRecord, Outcome, ServiceRelease, is_auxiliary, is_clone, volume_paths
 
 
 class Renaming(NamedTuple):
@@ -60,9 +60,11 @@ def find_renaming(app: AppDefinition, target: Target, observed: Observed, apps: 
             sign = f"this directory was deployed as the app {other.name}, and {effect}"
             # Releases before 0.4.0 record no source. Any files may have given their name, unless the default ones still do.
             may_be_same = not source and shares_services and other.name != app.usual_name
-            if app.has_default_name or (app.has_name_from_file and (source == _name_source(app) or may_be_same)):
+            is_edited = app.has_name_from_file and (source == _name_source(app) or may_be_same)
+            # An app that is up goes on with its data, beside the new one.
+            if app.has_default_name or (is_edited and last.outcome is Outcome.REMOVED):
                 questions.append(sign)
-            elif shares_services:
+            elif is_edited or shares_services:
                 cautions.append(sign)
         elif _outline(last.services) == _outline(target.services):
             cautions.append(f"the app {other.name} has the same services, and {effect}")

@@ -45,17 +45,20 @@ def outcome(*backups, **options):
 
 def test_a_machine_gets_its_own_backup_unless_it_names_another():
     backups = backup(1), backup(2, machine="cellar"), backup(3), backup(4, machine="cellar")
-    assert outcome(*backups) == (3, "questions")
+    assert (outcome(*backups), choose(*backups).has_rival) == ((3, "notes"), True)
     assert outcome(*backups, machine="cellar") == outcome(*backups, until_ms=4 * HOUR_MS + 999) == (4, "notes")
     assert outcome(*backups, machine=backups[1][0].name.writer[:6]) == (4, "notes")
     with pytest.raises(NotFoundError, match="shed"):
         choose(*backups, machine="shed")
 
 
-def test_a_new_machine_must_choose_only_between_concurrent_writers():
+def test_the_backup_of_one_of_two_concurrent_writers_replaces_no_data():
     assert outcome(backup(1), backup(2), here="shed") == (2, "")
-    assert outcome(backup(1), backup(2, machine="cellar"), here="shed") == (2, "questions")
-    assert outcome(backup(1), backup(2, machine="cellar"), backup(3), here="shed") == (3, "objections")
+    successive = backup(1), backup(2, machine="cellar")
+    for backups, is_refused in ((successive, False), ((*successive, backup(3)), True)):
+        choice = choose(*backups, here="shed")
+        assert outcome(*backups, here="shed") == (len(backups), "notes")
+        assert (choice.has_rival, bool(choice.losses)) == (True, is_refused)
 
 
 def test_the_empty_app_of_a_new_machine_does_not_hide_the_old_data():
@@ -131,4 +134,4 @@ def test_a_machine_that_is_cut_off_gives_way_only_to_another_of_the_cluster(cut_
         is_cut_off=lambda found: found.until_ms / HOUR_MS in cut_off,
         now_ms=1000 * HOUR_MS,
     ).choose()
-    assert (choice.found.until_ms / HOUR_MS, choice.is_own, bool(choice.questions)) == (hour, True, hour == 2)
+    assert (choice.found.until_ms / HOUR_MS, choice.is_own, choice.has_rival) == (hour, True, hour == 2)

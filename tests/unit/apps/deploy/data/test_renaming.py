@@ -36,10 +36,10 @@ async def reaction(me, app):
 
 
 EDITS = (
-    ({"named": "store"}, "asks"),
-    ({"named": "store", "service": "database"}, "asks"),
-    ({"dot_env": "COMPOSE_PROJECT_NAME=store"}, "asks"),
-    ({"named": "shop${STAGE}", "dot_env": "STAGE=2"}, "asks"),
+    ({"named": "store"}, "asks if down"),
+    ({"named": "store", "service": "database"}, "asks if down"),
+    ({"dot_env": "COMPOSE_PROJECT_NAME=store"}, "asks if down"),
+    ({"named": "shop${STAGE}", "dot_env": "STAGE=2"}, "asks if down"),
     ({"volume": "files"}, "asks"),
     ({"volume_name": "files"}, "asks"),
     ({"volume": "files", "service": "database"}, "asks"),
@@ -54,17 +54,18 @@ EDITS = (
 
 
 @pytest.mark.parametrize("is_down", [False, True])
-async def test_an_edited_name_needs_a_confirmation_and_a_selected_one_does_not(start, tmp_path, is_down):
+async def test_only_the_edited_name_of_an_app_that_is_down_needs_a_confirmation(start, tmp_path, is_down):
     async with start() as me:
         await me.call(me.apps.up, project(me.directory))
         if is_down:
             await me.call(me.apps.down, "shop")
+        if_down = "asks" if is_down else "warns"
         for edit, expected in EDITS:
-            assert await reaction(me, project(me.directory, **edit)) == expected, edit
+            assert await reaction(me, project(me.directory, **edit)) == expected.replace("asks if down", if_down), edit
         assert await reaction(me, project(tmp_path / "moved" / "store", named="")) == "warns"
         assert await reaction(me, project(tmp_path / "wiki", named="", service="wiki")) == "goes on"
         renamed = me.directory.rename(tmp_path / "store")
-        assert await reaction(me, project(renamed, named="store")) == "asks"
+        assert await reaction(me, project(renamed, named="store")) == if_down
 
 
 async def test_an_app_without_data_is_confirmed_only_once(start):
@@ -92,5 +93,6 @@ async def test_an_edited_name_in_a_selected_file_needs_a_confirmation(start, is_
     async with start() as me:
         first = selected("prod.yml", "shop")
         await me.call(me.apps.up, replace(first, selected_files=()) if is_from_earlier_release else first)
+        await me.call(me.apps.down, "shop")
         assert await reaction(me, selected("prod.yml", "store")) == "asks"
         assert await reaction(me, selected("test.yml", "test")) == ("asks" if is_from_earlier_release else "warns")
