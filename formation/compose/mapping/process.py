@@ -101,8 +101,8 @@ def map_health(draft: Draft) -> None:
         draft.fields["health"] = None
         return
     if node.value_at("start_interval") and not node.get("start_period"):
-        message = "healthcheck.start_interval requires healthcheck.start_period to be set"
-        draft.error(draft.at("healthcheck", "start_interval"), message, "add start_period, or remove start_interval")
+        message = "healthcheck.start_interval has no effect without healthcheck.start_period, and Docker rejects that"
+        draft.warn(draft.at("healthcheck", "start_interval"), message, "add start_period, or remove start_interval")
     timing = {
         name: _clamped(draft, value, f"healthcheck.{key}", low, high)
         for key, name, low, high in _HEALTH_TIMING

@@ -138,6 +138,7 @@ def test_harmless_keys_share_one_warning(tmp_path: Path) -> None:
         ("privileged: true", "", "privileged applies only within the app VM"),
         ('volumes: ["./run:/var/run"]', "", "is in memory"),
         ("build: ./absent", "", "pulled and not built"),
+        ("healthcheck: {test: x, start_interval: 1s}", "", "no effect without healthcheck.start_period"),
         ("container_name: one", "  db: {image: x, container_name: one}", "already in use by db"),
     ],
 )
@@ -164,7 +165,6 @@ def test_difference_from_docker_is_a_warning(tmp_path: Path, keys: str, rest: st
         ('ports: ["80:80", "80:81"]', "", "two guest ports"),
         ("pre_start: [{command: x, per_replica: true}]", "", "each replica"),
         ("pre_start: [{command: x}]", "  web-pre-start-1: {image: x}", "needs the name web-pre-start-1"),
-        ("healthcheck: {test: x, start_interval: 1s}", "", "requires healthcheck.start_period"),
         ("platform: linux/arm/v7", "", "linux/amd64 or linux/arm64"),
         ("platform: linux/arm64, deploy: {placement: {constraints: [node.platform.arch==x86_64]}}", "", "excludes linux/arm64"),
         ("deploy: {placement: {constraints: [node.platform.os == windows]}}", "", "allows no platform"),
