@@ -7,7 +7,7 @@ came from a file.
 from __future__ import annotations
 
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -27,9 +27,9 @@ from formation.apps.updates.rejections import keep_rejections
 from formation.apps.updates.request import KIND, Asked, UpdateRequest
 from formation.client.backups.folders import state_folders
 from formation.client.images.login import find_login
-from formation.client.intents import claim_node
+from formation.client.intents import claim_node, now_ms
 from formation.compose.mapping.time_zone import local_zone
-from formation.core.app import AppRelease, Outcome, is_auxiliary, is_clone, release_in_use
+from formation.core.app import AppRelease, Outcome, ServiceRelease, is_auxiliary, is_clone, release_in_use
 from formation.core.crypto.registry_login import ANONYMOUS, AppLogins, Credentials
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UsageError, error_from_code
 from formation.core.model.workload.clone import rehearsal_name
@@ -42,6 +42,8 @@ from formation.releases import Capability
 if TYPE_CHECKING:
     from formation.compose.definition import AppDefinition
 
+# By then, the release that follows has begun, and the update waits for its end.
+_RELEASE_LEAD_MS = 60_000
 _DEVICE = "a rehearsal gets no serial device, so an app that cannot start without one is updated only with `unrehearsed`"
 OTHER_DATA = "undoing an update cannot put back what it has written to the app's libraries or shares"
 
@@ -86,6 +88,16 @@ def plan_policy(session: AppSession, app: AppDefinition, states: Collection[str]
     return PolicyPlan("change", wanted, (*remarks, f"until now: {present.policy}"))
 
 
+def prepare_policy(session: AppSession, report: Reporter, plan: PolicyPlan, services: Sequence[ServiceRelease]) -> None:
+    """Apply a changed policy before the release of these services, which the nodes finish even if this command is killed."""
+    if plan.action == "remove":
+        turn_off(session, report)
+    elif plan.action != "keep":
+        # This is no reason to withhold the release, and `apply_policy` reports it.
+        with suppress(FormationError):
+            _start(session, report, plan.request, coming=services)
+
+
 def apply_policy(session: AppSession, report: Reporter, plan: PolicyPlan) -> None:
     """Apply a plan after its release. That may have brought other registries or nodes, even if the policy stays."""
     if plan.action == "remove":
@@ -94,8 +106,9 @@ def apply_policy(session: AppSession, report: Reporter, plan: PolicyPlan) -> Non
     present = request_of(find_workflow(session))
     if plan.action == "keep" and (present is None or present.policy != plan.request.policy):
         return  # A command has changed it meanwhile.
+    is_prepared = plan.action != "keep" and present == plan.request
     try:
-        _start(session, report, plan.request)
+        _start(session, Reporter(None) if is_prepared else report, plan.request)
     except FormationError as exc:
         if plan.action != "keep":
             raise error_from_code(exc.code, f"{session.name} is deployed, but: {exc.message}", exc.hint) from exc
@@ -160,8 +173,12 @@ def _writes_other_data(app: AppDefinition, states: Collection[str]) -> bool:
     return False
 
 
-def _start(session: AppSession, report: Reporter, request: UpdateRequest) -> Workflow:
-    """Start the workflow with the journal of its predecessor, unless that is the same."""
+def _start(session: AppSession, report: Reporter, request: UpdateRequest, *, coming: Sequence[ServiceRelease] = ()) -> Workflow:
+    """Start the workflow with the journal of its predecessor, unless that is the same.
+
+    Args:
+      coming: the services of a release that is about to begin. It may be reverted, so the present ones count too.
+    """
     try:
         owned = claim_node(session.api, session.signer)
     except DeniedError as exc:
@@ -169,7 +186,8 @@ def _start(session: AppSession, report: Reporter, request: UpdateRequest) -> Wor
         raise DeniedError(message, hint="run the command on one of your machines") from exc
     await_update(session, report)
     observed = session.observe()
-    release = release_in_use(observed.releases)
+    present = release_in_use(observed.releases).services if observed.releases else ()
+    release = AppRelease(number=observed.number, created_ms=0, services=(*present, *coming))
     _store_logins(session, report, release, request)
     only_on = restriction_of([each.spec for each in release.services])
     permitted = [node for node in only_on if node in owned]
@@ -189,7 +207,7 @@ def _start(session: AppSession, report: Reporter, request: UpdateRequest) -> Wor
         scope=Scope(excluded=tuple(request.policy.excluded), updates_kernel=request.policy.updates_kernel),
         nodes=nodes,
         admits_own_nodes=not permitted,
-        due_ms=0,
+        due_ms=now_ms() + _RELEASE_LEAD_MS if coming else 0,
         journal=earlier.journal if earlier else b"",
     )
 
