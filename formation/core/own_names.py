@@ -19,6 +19,7 @@ from collections.abc import Iterable, Mapping
 from formation.core.model.workload.clone import drill_name, original_of, rehearsal_name
 
 APP_VM_SUFFIX = "--vm"
+APP_VM_SERVICE = "app-vm"
 _GENERATED_VOLUME = re.compile(r"[a-z0-9-]+-[a-z2-7]{6}")
 # The owner's name includes the noun.
 _NOUNS = ("the VM ", "VM ", "the clone ", "")

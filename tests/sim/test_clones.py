@@ -223,6 +223,17 @@ def test_a_restarted_node_completes_a_clone_with_replicas_and_a_schedule(vm):
     play(story, is_deployed=False, vm=vm)
 
 
+def test_a_crashing_clone_fails_long_before_its_timeout():
+    async def story(world, _, do):
+        world.crashing["copy/db"], started_s, lines = 1, trio.current_time(), []
+        with pytest.raises(FormationError, match="does not stay up"):
+            await do(lambda cloud: cloud.apps.clone(APP, "copy", timeout_s=600, on_progress=lines.append))
+        assert trio.current_time() - started_s < 60
+        assert "copy's VM runs on n0" in map(str, lines)
+
+    play(story)
+
+
 @deep
 def test_a_clone_that_fails_stays_and_one_without_room_does_not():
     async def story(world, user, do):

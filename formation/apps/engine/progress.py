@@ -8,6 +8,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal
 
+from formation.core.own_names import APP_VM_SERVICE
+
 if TYPE_CHECKING:
     from formation.client.images.session import OnLine, ProgressLine
 
@@ -26,7 +28,11 @@ class AppProgress:
     elapsed_s: float = 0.0
 
     def __str__(self) -> str:
-        return f"{self.service}: {self.text}" if self.service else self.text
+        names = self.service.split()
+        if names[-1:] == [APP_VM_SERVICE]:
+            # No Compose file has that name, and most reports name the VM themselves.
+            names[-1:] = [] if "VM" in self.text else ["VM"]
+        return f"{' '.join(names)}: {self.text}" if names else self.text
 
 
 OnProgress = Callable[[AppProgress], None]

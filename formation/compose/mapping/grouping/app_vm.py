@@ -19,10 +19,11 @@ from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.host.access import HOST_KERNEL
 from formation.core.model.workload.host.on_host import OnHost
 from formation.core.model.workload.member import AppMember
+from formation.core.own_names import APP_VM_SERVICE
 from formation.core.spec import MEMORY_MIB_MIN, Restart
 from formation.core.spec.merged_settings import COPY_FIELDS, PLACEMENT_KEYS, STRICTEST, merged
 
-NAME = "app-vm"
+NAME = APP_VM_SERVICE
 APP_VM_BUILD = Build(context=Path(__file__).parents[2] / "app_vm", dockerfile="Formfile")
 APP_VM_BUILD_WITH_MODULES = replace(APP_VM_BUILD, dockerfile="modules.Formfile")
 _DEFAULTS_WITH_DATA = {"failover": 0} | {key: getattr(CopyPolicy(), field) for key, field in COPY_FIELDS.items()}
