@@ -12,7 +12,7 @@ from pathlib import Path
 
 from formation.apps.deploy.data.common_paths import common_path_notes
 from formation.apps.deploy.data.history import as_deployed
-from formation.apps.deploy.data.outside_paths import plan_outside_paths
+from formation.apps.deploy.data.outside_paths import open_path_notes, plan_outside_paths
 from formation.apps.deploy.data.request import Request, Wanted, wanted_by
 from formation.apps.deploy.data.shared_databases import lone_database_notes, shared_database_notes
 from formation.apps.deploy.docker_api import proxy_notes
@@ -163,6 +163,7 @@ def _plan_storage(inputs: Inputs, attempt: Attempt, folders: FolderPlan) -> Stor
     notes = _mount_notes(inputs, attempt, folders, optional)
     app, outside_paths = plan_outside_paths(folders.app, observed, session.signer.key)
     notes += [f"this gives the app the content of {path}, which is outside its project" for path in outside_paths]
+    notes += open_path_notes(app, observed)
     return Storage(
         app=app,
         request=replace(request, has_mirror=kinds.has_mirror),

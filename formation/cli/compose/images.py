@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from formation.cli.actions.live_progress import live_progress
 from formation.cli.compose.group import verb
 from formation.cli.compose.project import Project, Services
+from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
+
+if TYPE_CHECKING:
+    from formation.compose.definition import AppDefinition
 
 Quiet = Annotated[bool, typer.Option("--quiet", "-q", help="Print no progress.")]
 Ignored = Annotated[bool, typer.Option("--parallel", "--no-parallel", "--force-rm", "--no-rm", "--compress", hidden=True)]
@@ -85,6 +89,8 @@ def build_images(
         buildable = [each.name for each in app.services if each.build and (not names or each.name in names)]
         cli.out.remark(f"This would build {', '.join(buildable) or 'nothing'}.")
         return
+    if not _may_read_outside(project, cli, app, names):
+        raise typer.Exit(1)
     pairs = (each.partition("=") for each in build_args or ())
     args = {name: value if equals else os.environ[name] for name, equals, value in pairs if equals or name in os.environ}
     with live_progress(cli, app.name) as on_progress:
@@ -92,6 +98,17 @@ def build_images(
     if not built:
         cli.out.warn("no service has an image to build")
     _say_what_is_new(project, cli, built)
+
+
+def _may_read_outside(project: Project, cli: Cli, app: AppDefinition, services: Sequence[str]) -> bool:
+    """As with `up`, a terminal asks, and a script is warned."""
+    from formation.apps.deploy.data.outside_paths import outside_build_paths
+
+    session = project.session
+    paths = outside_build_paths(app, services, session.observe(), session.signer.key)
+    for path in paths:
+        cli.out.warn(f"the build can use the content of {path}, which is outside its project")
+    return not paths or is_confirmed(cli, "Build it?", refusal=None)
 
 
 def _say_what_is_new(project: Project, cli: Cli, digests: Mapping[str, str]) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hmac
 import os
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
@@ -15,6 +15,7 @@ from pathlib import Path
 from msgspec import structs
 
 from formation.apps.deploy.data.renaming import origin_of
+from formation.apps.planning.contents import bind_mounts_of
 from formation.apps.planning.observed import Observed
 from formation.compose.definition import AppDefinition
 from formation.compose.mapping.host_paths import Content, content_of, resolved
@@ -40,6 +41,27 @@ def plan_outside_paths(app: AppDefinition, observed: Observed, key: KeyPair) -> 
     asked = set(map(resolved, _outside_files(app)))
     new = {resolved(path) for digest, path in found.items() if digest not in known} - asked
     return replace(app, project_names=structs.replace(app.project_names, outside_paths=recorded)), tuple(sorted(new))
+
+
+def outside_build_paths(app: AppDefinition, services: Collection[str], observed: Observed, key: KeyPair) -> tuple[Path, ...]:
+    """Return the outside paths that the builds of these services, or of all, may read, unless a release has them already."""
+    if not any(each.build for each in app.services if not services or each.name in services):
+        return ()
+    without_mounts = tuple(replace(each, copied=(), bind_mounts=(), outside_files=()) for each in app.services)
+    return plan_outside_paths(replace(app, services=without_mounts), observed, key)[1]
+
+
+def open_path_notes(app: AppDefinition, observed: Observed) -> list[str]:
+    """Name the paths of the host that a release would show to other nodes for the first time. See `sealed_paths`."""
+    if len(observed.node_labels) < 2:
+        return []
+    known = {each.source for each in bind_mounts_of(observed.released_services)}
+    paths = {mount.source for service in app.services for mount in service.bind_mounts if mount.volume}
+    return [
+        f"every node of the cluster can read the path {path}; to avoid that, mount a named volume"
+        for path in sorted(paths - known)
+        if path.startswith("/")
+    ]
 
 
 def _outside_files(app: AppDefinition) -> list[Path]:

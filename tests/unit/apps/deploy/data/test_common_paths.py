@@ -6,7 +6,7 @@ import pytest
 
 from formation.apps.deploy.data.common_paths import PathUse, common_path_notes, common_paths
 from formation.apps.deploy.data.history import as_deployed
-from formation.apps.deploy.data.outside_paths import outside_file_questions, plan_outside_paths
+from formation.apps.deploy.data.outside_paths import open_path_notes, outside_file_questions, plan_outside_paths
 from formation.compose.app import load_app
 from formation.compose.neighbours import mounts_of, nearby_projects
 from formation.core.app import MountKind
@@ -106,6 +106,15 @@ def test_each_way_out_of_the_project_is_named_once(tmp_path, keys, named):
     recorded, paths = plan_outside_paths(app, observed, USER)
     assert list(paths) == [tmp_path / each for each in named]
     assert plan_outside_paths(app, replace(observed, project_names=recorded.project_names), USER) == (recorded, ())
+
+
+def test_a_path_that_other_nodes_can_read_is_named_once(tmp_path):
+    project = Project(tmp_path / "own")
+    (tmp_path / "own/compose.yaml").write_text(f"services: {{a: {{image: a, volumes: ['{tmp_path}/new:/a', './data:/b']}}}}")
+    app, observed = load_app(directory=project.directory, environ={}), project.world.observed
+    assert open_path_notes(app, replace(observed, node_labels={"attic": {}})) == []
+    (note,) = open_path_notes(app, replace(observed, node_labels={"attic": {}, "shed": {}}))
+    assert f"can read the path {tmp_path}/new;" in note
 
 
 def test_a_linked_env_file_is_named(tmp_path):
