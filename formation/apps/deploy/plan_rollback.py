@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from formation.apps.access.plan import needs_of_release, plan_access
+from formation.apps.deploy.data.kept_roots import kept_roots_of_rollback
 from formation.apps.deploy.data.orphans import orphan_questions
 from formation.apps.deploy.network.ports import port_notes
 from formation.apps.deploy.plan_parts import PlannedRelease, loss_questions
@@ -21,6 +22,7 @@ def plan_rollback(session: AppSession, number: int | None) -> AppPlan:
     observed = session.observe()
     release = targets.rollback_release(observed, running_rollback(session, observed) if number is None else number)
     target = targets.target_of_release(release, observed)
+    target = dataclasses.replace(target, kept_roots=kept_roots_of_rollback(target, observed))
     plan, placement = plan_with_placement(session, target, observed)
     notes = [f"job {name} has succeeded, and does not run again" for name in sorted(target.untouched | target.succeeded)]
     notes += port_notes(session, target, observed, placement)

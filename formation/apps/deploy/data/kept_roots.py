@@ -18,7 +18,7 @@ from formation.apps.planning.steps import Target
 from formation.core.app import ServiceRelease
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.host.access import HOST_GATEWAY
-from formation.core.spec import VmSpec
+from formation.core.spec import VmSpec, with_definition
 from formation.core.spec.architectures import image_fields, images_of
 
 
@@ -34,6 +34,25 @@ def kept_roots(target: Target, sources: Mapping[str, Source], observed: Observed
         if upgraded and not any(needs_restart(spec, service.spec) for spec in upgraded):
             kept.add(service.name)
     return frozenset(kept)
+
+
+def kept_roots_of_rollback(target: Target, observed: Observed) -> frozenset[str]:
+    """Return the services that go back to a definition under which their present root disk was already in use."""
+    kept = set()
+    for service in target.services:
+        specs = [vm.spec for vm in observed.regular_members(service.name) if needs_restart(vm.spec, service.spec)]
+        if specs and not service.spec.runs_in and all(_had_root(spec, service, observed) for spec in specs):
+            kept.add(service.name)
+    return frozenset(kept)
+
+
+def _had_root(has: VmSpec, wanted: ServiceRelease, observed: Observed) -> bool:
+    """A new size also restarts a VM on its root, so the update before it must not have changed the image."""
+    if has.previous is None or has.root_revision >= has.boot_revision:
+        return False
+    deployed = (each for each in observed.released_services if images_of(each.spec) == images_of(has))
+    is_previous = not needs_restart(with_definition(has, has.previous), wanted.spec)
+    return is_previous and any(each.bases == wanted.bases for each in deployed)
 
 
 def _with_new_effects(has: VmSpec, wanted: ServiceRelease, source: Source, observed: Observed) -> VmSpec:
