@@ -11,11 +11,16 @@ The schedules of a clone never fire, whether or not it is sealed.
 
 from __future__ import annotations
 
+from typing import TypeVar
+
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from formation.core.model.workload.guest import GuestOptions
 from formation.core.share import ShareSpec
-from formation.core.spec.records import PortMap, VmRecord, VmSpec
+from formation.core.spec.records import Definition, PortMap, VmRecord, VmSpec
+
+_Defined = TypeVar("_Defined", VmSpec, Definition)
 
 
 def as_clone(spec: VmSpec, *, of: str, is_sealed: bool = True) -> VmSpec:
@@ -32,6 +37,11 @@ def as_clone(spec: VmSpec, *, of: str, is_sealed: bool = True) -> VmSpec:
 def is_sealed_clone(spec: VmSpec) -> bool:
     """Whether a VM can neither affect anything outside its app, nor take another VM's resources or ports."""
     return bool(spec.clone_of and spec.is_sealed) and not any(port.host_port for port in spec.host_ports)
+
+
+def as_offline(defined: _Defined) -> _Defined:
+    """Return a definition whose service can connect only to the members of its networks."""
+    return replace(defined, guest=replace(defined.guest or GuestOptions(), is_offline=True))
 
 
 def is_offline(spec: VmSpec) -> bool:

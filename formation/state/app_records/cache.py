@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from formation.core.app import AppRecord, AppRelease
 from formation.core.errors import UsageError
 from formation.core.event.apps import ReleaseContent, check_content
+from formation.core.spec.sealing import as_offline
 from formation.state.app_records.older_releases import gathered
 from formation.state.machine.apps import Apps, StoredApp, StoredRelease, decode_release, has_app_vm
 
@@ -46,6 +47,14 @@ class AppRecords:
 
 
 def _as_it_runs(stored: StoredRelease) -> AppRelease:
+    release = _in_layout(stored)
+    if not (offline := stored.offline):
+        return release
+    services = (replace(each, spec=as_offline(each.spec)) if each.name in offline else each for each in release.services)
+    return replace(release, services=tuple(services))
+
+
+def _in_layout(stored: StoredRelease) -> AppRelease:
     release = decode_release(stored)
     if not stored.layout or has_app_vm(release):
         return release

@@ -73,6 +73,7 @@ from formation.core.intent import LIFETIME_MS
 from formation.core.manifest import VOTER_COUNT_MAX
 from formation.core.model.vm_networks import DEVICE_INFIX
 from formation.core.model.workload.workflow import Workflow, update_name
+from formation.releases import Capability
 from formation.state.checkpoint.schedule import CHECKPOINT_WANTED_INTERVAL_MS
 from formation.state.consensus.membership import CommitteeState
 from formation.state.crdt import ORValue, Wins, follows
@@ -646,7 +647,13 @@ class State:
         workflow = self.workflows.of_key(op.account, op.key)
         is_unattended = workflow is not None and workflow.name == update_name(event.name)
         void = self.apps.apply(
-            event, op.account, now_ms=self.time_ms, is_upgraded=self._is_upgraded, is_unattended=is_unattended
+            event,
+            op.account,
+            now_ms=self.time_ms,
+            is_upgraded=self._is_upgraded,
+            is_unattended=is_unattended,
+            # Since version 0.4.0, a client has a workflow record its release.
+            may_be_older=workflow is None and self.features.has(Capability.LASTING_OFFLINE.since),
         )
         if not void:
             self.workflows.follow_app(event, op.account, op.key)

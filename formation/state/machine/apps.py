@@ -9,6 +9,7 @@
 6. Only an app's first release can be amended, and only until it is concluded. So what a revert goes back to never changes.
 7. A rollback and an unattended update get the project files of the release that they start from. The owner may name other files
    for any kept release, and rule 1 does not apply to that.
+8. A release of a client before version 0.4.0 is also stored with the services that stay offline (`specs.offline`).
 
 `check` raises errors with hints, for the node that accepts an intent. The same checks give the void reasons.
 """
@@ -38,6 +39,7 @@ from formation.core.event.apps import (
 from formation.core.ids import check_label
 from formation.core.spec.layout import Layout
 from formation.state.machine.quota import Quotas
+from formation.state.machine.specs.offline import offline_services
 from formation.state.machine.volumes.records import Volumes
 
 _APP_CHARGE_BYTES = 2048
@@ -61,6 +63,7 @@ class StoredRelease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     layout: Layout | UnsetType = UNSET
     is_unattended: bool | UnsetType = UNSET
     project: str | UnsetType = UNSET
+    offline: tuple[str, ...] | UnsetType = UNSET
 
 
 class StoredApp(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -120,10 +123,15 @@ class Apps:
         releases = map(decode_release, (each for each in self._apps[f"{owner}/{name}"].releases if each.layout))
         return {each.number: each for each in releases if not has_app_vm(each)}
 
+    def applying_release(self, owner: str, name: str) -> StoredRelease | None:
+        """Return the release that is being applied."""
+        app = self._apps.get(f"{owner}/{name}")
+        return app.releases[-1] if app and app.releases[-1].outcome is Outcome.APPLYING else None
+
     def applying_layout(self, owner: str, name: str) -> Layout | None:
         """Return the layout in which an older client is applying a release."""
-        app = self._apps.get(f"{owner}/{name}")
-        return (app.releases[-1].layout or None) if app and app.releases[-1].outcome is Outcome.APPLYING else None
+        release = self.applying_release(owner, name)
+        return (release.layout or None) if release else None
 
     def layout_for(self, event: AppReleased, owner: str) -> Layout | None:
         """Return the layout with which a release would be stored."""
@@ -169,9 +177,16 @@ class Apps:
             raise ConflictError(f"another command has changed app {name}: {what}", hint=f"formation app history {name}")
 
     def apply(
-        self, event: AppEvent, owner: str, *, now_ms: int, is_upgraded: Callable[[], bool], is_unattended: bool = False
+        self,
+        event: AppEvent,
+        owner: str,
+        *,
+        now_ms: int,
+        is_upgraded: Callable[[], bool],
+        is_unattended: bool = False,
+        may_be_older: bool = False,
     ) -> str:
-        """Apply an account's event, and return the void reason."""
+        """Apply an account's event, and return the void reason. With `may_be_older`, rule 8 can apply."""
         if not is_upgraded():
             return f"not all members run version {event.since}"
         try:
@@ -183,7 +198,9 @@ class Apps:
         if isinstance(event, AppReleased):
             releases = _with_release(() if before is None else before.releases, event, now_ms, self.layout_for(event, owner))
             project = _inherited_project(before or _NO_APP, event, is_unattended=is_unattended)
-            releases = (*releases[:-1], replace(releases[-1], is_unattended=is_unattended or UNSET, project=project))
+            offline = _kept_offline(before or _NO_APP, event) if may_be_older else UNSET
+            added = replace(releases[-1], is_unattended=is_unattended or UNSET, project=project, offline=offline)
+            releases = (*releases[:-1], added)
             volumes = self._volumes_after(before, event, owner)
             after = replace(before or _NO_APP, releases=releases, volumes=volumes, former_layout=UNSET)
         elif isinstance(event, AppConcluded):
@@ -244,6 +261,13 @@ def _inherited_project(app: StoredApp, event: AppReleased, *, is_unattended: boo
     return UNSET
 
 
+def _kept_offline(app: StoredApp, event: AppReleased) -> tuple[str, ...] | UnsetType:
+    earlier = next((each for each in reversed(app.releases) if each.outcome is not Outcome.REVERTED), None)
+    if earlier is None or event.sets_layout or event.amends:
+        return UNSET
+    return offline_services(event, earlier=earlier, kept_earlier=earlier.offline or ()) or UNSET
+
+
 def _with_release(
     releases: tuple[StoredRelease, ...], event: AppReleased, now_ms: int, layout: Layout | None
 ) -> tuple[StoredRelease, ...]:
@@ -275,6 +299,7 @@ def _charge_of(app: StoredApp | None) -> int:
         return 0
     releases = sum(_RELEASE_CHARGE_BYTES + len(each.packed) + each.size_bytes for each in app.releases)
     releases += sum(len(encode(each.layout)) for each in app.releases if each.layout)
+    releases += sum(len(encode(each.offline)) for each in app.releases if each.offline)
     return _APP_CHARGE_BYTES + releases + _VOLUME_CHARGE_BYTES * len(app.volumes)
 
 

@@ -23,6 +23,7 @@ from formation.core.spec import Definition, VmSpec, VolumeSpec, check_vm_spec, d
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.layout import contained_definition
 from formation.core.spec.legacy import from_older_form, growth_fields, lost_growth, marked_app_vm, unmarked
+from formation.core.spec.sealing import as_offline
 from formation.core.spec.service_backups import lone_spec, snapshot_point
 from formation.releases import Capability
 from formation.state.log.block import ValidatedOp
@@ -58,7 +59,27 @@ class Translation:
             event = self._for_containers(event, object_id, account)
         if isinstance(event, VmRequested) and self.has_level(Capability.INHERITED_GROWTH.since):
             event = self._with_growth(event)
+        if self.has_level(Capability.LASTING_OFFLINE.since):
+            event = self._still_offline(event, object_id, account)
         return event
+
+    def _still_offline(self, event: Event, vm_id: str, account: str) -> Event:
+        """Only a release or a rollback connects an offline service to the outside. See `specs.offline`."""
+        if isinstance(event, VmSubmitted) and event.app:
+            newest = self.apps.applying_release(account, event.app.app)
+            is_kept = newest is not None and event.app.service in (newest.offline or ())
+            return replace(event, guest=as_offline(event.spec).guest) if is_kept else event
+        if isinstance(event, VmRedefined) and self._stays_offline(vm_id, event.definition):
+            return replace(event, definition=as_offline(event.definition))
+        return event
+
+    def _stays_offline(self, vm_id: str, definition: Definition) -> bool:
+        cell = self.objects.find(VM, vm_id)
+        if cell is None or "" not in cell.fields or not (spec := read_spec(cell.fields[""])).app:
+            return False
+        if (newest := self.apps.applying_release(cell.owner, spec.app.app)) is not None:
+            return spec.app.service in (newest.offline or ())
+        return bool(spec.guest and spec.guest.is_offline) and definition != spec.previous
 
     def _with_growth(self, request: VmRequested) -> VmRequested:
         """Let a clone's disks grow like its source's. Those of a point are known only to the node that decrypts it."""
