@@ -220,10 +220,10 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
             raise DecodeError(f"backup record: {exc}", hint="if a newer version wrote it, upgrade Formation") from exc
 
 
-def encode_record(backup: AppBackup, key: WriterKey, recipients: Sequence[bytes]) -> bytes:
-    """Encrypt a record for the owner's public keys."""
+def encode_record(backup: AppBackup, key: WriterKey, recipients: Sequence[bytes], older: AppRelease | None = None) -> bytes:
+    """Encrypt a record for the owner's public keys. Clients before version 0.4.0 restore `older`, if that is given."""
     nonce, sealed_keys = os.urandom(12), tuple(seal_keyring(key.keyring, recipient) for recipient in recipients)
-    content = AESGCM(_derive(key.secret, "record")).encrypt(nonce, _encode_backup(backup), None)
+    content = AESGCM(_derive(key.secret, "record")).encrypt(nonce, _encode_backup(backup, older), None)
     return encode(Envelope(sealed_keys=sealed_keys, signer=key.signer, signature=key.signature, nonce=nonce, content=content))
 
 
@@ -234,9 +234,10 @@ class _Additions(msgspec.Struct, frozen=True):
     """That field of the release, which clients before version 0.5.0 would reject there."""
 
 
-def _encode_backup(backup: AppBackup) -> bytes:
+def _encode_backup(backup: AppBackup, older: AppRelease | None) -> bytes:
     exact = without_project(backup.release)
-    older = msgspec.structs.replace(without_newer_fields(exact), services=tuple(map(to_older_service, exact.services)))
+    older = older or msgspec.structs.replace(exact, services=tuple(map(to_older_service, exact.services)))
+    older = without_project(without_newer_fields(older))
     fields = msgspec.structs.asdict(backup) | {"release": older}
     if older != exact:
         fields["exact_release"] = exact

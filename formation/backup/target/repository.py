@@ -25,6 +25,7 @@ from formation.backup.target.storage import DeletionDeniedError, Storage, read_m
 from formation.backup.target.verification import StoredFile
 from formation.backup.tree import MissingCursor
 from formation.backup.writer import write_point
+from formation.core.app import AppRelease
 from formation.core.errors import ConflictError, UnavailableError
 
 _HELD_NOTE = "held"
@@ -99,15 +100,18 @@ class Repository:
         with storage_errors("read", content), content.open("rb") as file:
             return write(content.stat().st_size, lambda offset: os.pread(file.fileno(), BLOCK_SIZE_BYTES, offset))
 
-    def commit(self, backup: AppBackup, recipients: Sequence[bytes]) -> BackupName:
-        """Write a backup's record, once the target lists all that it needs."""
+    def commit(self, backup: AppBackup, recipients: Sequence[bytes], older: AppRelease | None = None) -> BackupName:
+        """Write a backup's record, once the target lists all that it needs. The arguments are those of `encode_record`."""
         self.packs.flush()
         self.packs.refresh()
         if read_marker(self._storage) != self.marker:
             raise UnavailableError(f"the disk at {self._storage.location} was changed meanwhile", hint="try again")
         if not all(map(self.packs.is_whole, backup.roots)):
             raise UnavailableError(f"{self._storage.location} has not kept all that it was sent", hint="check its disk")
-        data, number = encode_record(backup, self._key, recipients), max((each.number for each in self.backups()), default=0)
+        data, number = (
+            encode_record(backup, self._key, recipients, older),
+            max((each.number for each in self.backups()), default=0),
+        )
         if len(data) > RECORD_SIZE_MAX_BYTES:
             raise ConflictError("its secrets are too large for a backup", hint="move large files into an image or a volume")
         name = BackupName(self._app, self._key.writer, number + 1, backup.taken_ms, len(data))

@@ -40,6 +40,11 @@ def is_sealed(source: str) -> bool:
     return _SEALED.fullmatch(source) is not None
 
 
+def sealed_share(source: str) -> str:
+    """Return the digest of a sealed path, which is the name of its share; empty for an open path."""
+    return found[1] if (found := _SEALED.fullmatch(source)) else ""
+
+
 def seal_services(services: Sequence[ServiceRelease], key: KeyPair, record: AppRecord | None) -> tuple[ServiceRelease, ...]:
     """Return services as the next release of `record` has them.
 
@@ -59,14 +64,17 @@ def seal_services(services: Sequence[ServiceRelease], key: KeyPair, record: AppR
 
 def open_services(services: Sequence[ServiceRelease], key: KeyPair, guesses: Iterable[Path] = ()) -> tuple[ServiceRelease, ...]:
     """Return recorded services with the paths that `key` opens, or that are among `guesses`. Others stay sealed."""
-    by_digest = {folder_share_name(path): str(path) for path in guesses}
 
     def opened(source: str) -> str:
-        if (found := _SEALED.fullmatch(source)) is None:
-            return source
-        return by_digest.get(found[1]) or _open(found, key) or source
+        return (_open(found, key) or source) if (found := _SEALED.fullmatch(source)) else source
 
-    return _with_sources(services, opened)
+    return _with_sources(guess_services(services, guesses), opened)
+
+
+def guess_services(services: Sequence[ServiceRelease], guesses: Iterable[Path]) -> tuple[ServiceRelease, ...]:
+    """Return recorded services with the paths that are among `guesses`, which needs no key."""
+    by_digest = {folder_share_name(path): str(path) for path in guesses}
+    return _with_sources(services, lambda source: by_digest.get(sealed_share(source), source))
 
 
 def open_app(record: AppRecord, key: KeyPair, files: AppDefinition | None = None) -> AppRecord:

@@ -11,6 +11,7 @@ from formation.core.app import Outcome, is_file_server, volume_paths
 from formation.core.errors import ConflictError, DecodeError, UnavailableError
 from formation.core.event import (
     Event,
+    OwnershipTransferred,
     VmCopiesSet,
     VmDeleted,
     VmDesired,
@@ -22,12 +23,14 @@ from formation.core.event import (
     VmSubmitted,
     parse_event,
 )
+from formation.core.event.apps import AppReleased
 from formation.core.event.volumes import VolumeAttached, VolumeDetached
 from formation.core.failover import policy_of
 from formation.core.intent import SignedIntent
 from formation.core.own_names import own_name
 from formation.core.spec import Definition, Desired, VmSpec
 from formation.core.spec.containers import mounted_volumes
+from formation.node.legacy.sealed_folders import check_keeps_folders
 from formation.node.legacy.separate_view import SeparateView, separate_view
 from formation.node.queries.local import LocalNode
 
@@ -46,13 +49,21 @@ class OlderSteps:
         return definition if shown.is_applying and number == shown.app.releases[-1].number else None
 
     def is_needless(self, signed: SignedIntent) -> bool:
-        """Whether a step of a release would change only what its client was shown. Raises `FormationError`."""
+        """Whether a step of a release would change only what its client was shown.
+
+        Raises:
+          FormationError: the step must wait, or would cost data of which its client knows nothing.
+        """
         local, view, owner = self._local, self._local.state.view, signed.account_id
         try:
             event = parse_event(signed.intent.verb, signed.intent.body)
         except DecodeError:
             return False
         vm = view.vm(signed.intent.object_id)
+        if isinstance(event, AppReleased) and (released := view.app(owner, event.name)):
+            check_keeps_folders(released, event)
+        if isinstance(event, OwnershipTransferred) and vm and vm.owner == owner != event.to:
+            _check_keeps_root(vm.spec)
         spec = event.spec if isinstance(event, VmSubmitted) else vm.spec if vm and vm.owner == owner else None
         app = view.app(owner, spec.app.app) if spec and spec.app else None
         shown = app and separate_view(local, app)
@@ -74,6 +85,15 @@ class OlderSteps:
         if spec.is_app_vm:
             return _is_needless_for_server(event, shown)
         return bool(spec.runs_in) and _is_needless_for_container(event, spec, shown)
+
+
+def _check_keeps_root(spec: VmSpec) -> None:
+    """To the client, a container is a VM, whose root disk goes to its new owner."""
+    if spec.runs_in:
+        raise ConflictError(
+            f"{own_name(spec.name)} would leave {own_name(spec.runs_in)}, and lose the files that it has changed",
+            hint=f"transfer a clone, which has them: formation vm clone {spec.name} NAME",
+        )
 
 
 def _is_needless_for_server(event: Event, shown: SeparateView) -> bool:

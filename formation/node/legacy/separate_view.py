@@ -21,7 +21,16 @@ from formation.client.vms.containers import with_inherited
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease, is_file_server, to_older_service, was_reverted
 from formation.core.errors import UsageError
 from formation.core.model.workload.guest import GuestOptions
-from formation.core.spec import Definition, VmPhase, VmRecord, VmSpec, definition_of, with_definition, without_history
+from formation.core.spec import (
+    VOLUME_COUNT_MAX,
+    Definition,
+    VmPhase,
+    VmRecord,
+    VmSpec,
+    definition_of,
+    with_definition,
+    without_history,
+)
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.layout import contained_definition, layout_of, options_of, unshared_volumes
 from formation.core.spec.legacy import OPTIONS_VARIABLE, options_text, to_older_form
@@ -151,6 +160,15 @@ def separated_release(app: str, release: AppRelease) -> AppRelease:
         if is_file_server(service.spec):
             networks.update(service.spec.networks)
     return replace(release, services=services, networks=tuple(sorted(networks)))
+
+
+def repeatable_release(app: str, release: AppRelease) -> AppRelease:
+    """An older client refuses to create a VM with many volumes. It can give each service a VM, unless that needs NFS."""
+    if any(len(each.spec.volumes) > VOLUME_COUNT_MAX for each in release.services):
+        separate = separated_release(app, release)
+        if not any(is_file_server(each.spec) for each in separate.services):
+            return separate
+    return replace(release, services=tuple(map(to_older_service, release.services)))
 
 
 def _specs_in(releases: Iterable[AppRelease]) -> Iterator[VmSpec]:

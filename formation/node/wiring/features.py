@@ -75,7 +75,7 @@ def list_features(node: Node) -> list[Feature]:
         access_feature(local, owners, net, network.lan, routed, vmm.context.hypervisor, advertiser),
         ingress_feature(local, ingress, ingress_api, network.rotation, owners),
         home_address_feature(local, routed, node.home_addresses),
-        apps_feature(local, routed, network.local_names, ports_api, ingress, zone, survey, port_tests, vmm.gate),
+        apps_feature(local, routed, network.local_names, ports_api, ingress, zone, survey, port_tests, vmm.gate, vmm.folders),
         docker_api_feature(Readers(local, net, vmm, pack, owners), SitesApi(local, vmm.secrets)),
         workflows_feature(local, node.workflows),
         notifications_feature(local, owners, node.notifier),

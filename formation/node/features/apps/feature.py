@@ -25,6 +25,7 @@ from formation.node.queries.local import LocalNode
 from formation.node.queries.probes.survey import Survey
 from formation.releases import Capability
 from formation.supervision import Task
+from formation.vmm.devices.folders.offers import FolderOffers
 from formation.vmm.service.gate import GateKeeper
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ def apps_feature(
     survey: Survey,
     tests: PortTests,
     keeper: GateKeeper,
+    host_folders: FolderOffers | None,
 ) -> Feature:
     """Declare the feature."""
     routing = RoutingApi(local, zone, ingress)
@@ -56,7 +58,13 @@ def apps_feature(
     return Feature(
         name="apps",
         port_tasks=port_tasks,
-        routes=[*AppRecords(local).routes(), *routing.routes(), *ports.routes(), *port_checks.routes(), *gate.routes()],
+        routes=[
+            *AppRecords(local, host_folders).routes(),
+            *routing.routes(),
+            *ports.routes(),
+            *port_checks.routes(),
+            *gate.routes(),
+        ],
         problems=[closed_ports.problems],
         probes=[partial(network_checks, local, ingress, tests)],
         checks=[partial(_visitors, local, zone, survey), partial(_file_servers, local)],

@@ -7,20 +7,22 @@ from msgspec.structs import replace
 
 from formation.api.apps import GET_APP, LIST_APPS, ShownApp
 from formation.api.records import AppRecordJson
-from formation.core.app import AppRecord, AppRelease, is_file_server, to_older_service, without_newer_fields, without_project
+from formation.core.app import AppRecord, without_newer_fields, without_project
 from formation.core.errors import ConflictError, NotFoundError
-from formation.core.spec import VOLUME_COUNT_MAX
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
-from formation.node.legacy.separate_view import separate_view, separated_release
+from formation.node.legacy.sealed_folders import with_known_paths
+from formation.node.legacy.separate_view import repeatable_release, separate_view
 from formation.node.queries.local import LocalNode
 from formation.releases import Capability
+from formation.vmm.devices.folders.offers import FolderOffers
 
 
 class AppRecords:
     """Handlers for these routes."""
 
-    def __init__(self, local: LocalNode) -> None:
+    def __init__(self, local: LocalNode, host_folders: FolderOffers | None) -> None:
         self._local = local
+        self._host_folders = host_folders
 
     def routes(self) -> tuple[ApiRoute, ...]:
         """Return the HTTP routes."""
@@ -54,18 +56,12 @@ class AppRecords:
     def _shown(self, app: AppRecord, request: RouteRequest) -> ShownApp:
         if request.needs_older_form:
             view = separate_view(self._local, app)
-            app = replace(app, releases=view.releases if view else tuple(_repeatable(app.name, each) for each in app.releases))
-            app = replace(app, releases=tuple(map(without_newer_fields, app.releases)))
+            releases = view.releases if view else tuple(repeatable_release(app.name, each) for each in app.releases)
+            app = replace(app, releases=tuple(map(without_newer_fields, releases)))
+            # The same callers can list the offers.
+            if self._host_folders and (request.is_local or request.account_id == app.owner):
+                app = with_known_paths(app, (each.path for each in self._host_folders.offers if each.account == app.owner))
         if request.is_own_client and not Capability.PROJECT_FILES.is_in(request.client_version):
             app = replace(app, releases=tuple(map(without_project, app.releases)))
         record: AppRecordJson = msgspec.to_builtins(app)
         return {**record, "app_id": f"{app.owner}/{app.name}"}
-
-
-def _repeatable(app: str, release: AppRelease) -> AppRelease:
-    """An older client refuses to create a VM with many volumes. It can give each service a VM, unless that needs NFS."""
-    if any(len(each.spec.volumes) > VOLUME_COUNT_MAX for each in release.services):
-        separate = separated_release(app, release)
-        if not any(is_file_server(each.spec) for each in separate.services):
-            return separate
-    return replace(release, services=tuple(map(to_older_service, release.services)))
