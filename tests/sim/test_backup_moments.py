@@ -83,6 +83,10 @@ def test_a_backup_to_a_target_takes_points_too_unless_they_need_local_space():
         assert owner.history.has(before := newest_rows(), start)
         owner.patch.setattr(points, "OWN_GROWTH_MAX_BYTES", -GIB)
         await owner.back_up()
+        assert newest_rows() != before, "a large VM gets its point if its node has ample room"
+        before = newest_rows()
+        owner.patch.setattr(points, "ROOM_FACTOR_MIN", 1 << 40)
+        await owner.back_up()
         assert newest_rows() == before
 
     play(story)

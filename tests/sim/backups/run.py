@@ -67,6 +67,7 @@ def run(seed, mutation=None, actions=()):
         # Nor would they be too large for a point beside the backup.
         if rng.random() < 0.7 and (points := sys.modules.get("formation.node.features.backups.targets.points")):
             owner.patch.setattr(points, "needs_little_space", lambda *_: False)
+            owner.patch.setattr(points, "has_ample_room", lambda *_: False)
         await owner.play(actions)
 
     if seed >= FIRST_FOLDER_SEED:

@@ -45,6 +45,8 @@ class Contents:
     is_requested: bool
     report: Callable[..., None]
     """Takes an activity, and optionally the bytes done and their total."""
+    remarks: set[str]
+    """Receives the warnings that concern only whoever has requested the backup, and not its record."""
 
     async def send(self, connection: Connection, repository: Repository) -> AppBackup:
         """Send the objects that the target lacks, and return the record, which the caller commits."""
@@ -58,6 +60,7 @@ class Contents:
             target_name=self.target.name,
             report=self.report,
             takes_points=self.is_requested,
+            remarks=self.remarks,
         )
         if (previous := await connection.run(repository.newest)) is not None:
             await volumes.continue_from(previous)

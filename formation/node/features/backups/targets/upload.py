@@ -30,6 +30,7 @@ from formation.node.features.backups.targets.upkeep.repair import Repairs
 from formation.node.features.backups.targets.upkeep.routine import prune_app, repair_app, verify_app
 from formation.node.features.backups.targets.upkeep.space import Need, Shortage
 from formation.node.features.backups.targets.upkeep.visit import Visit
+from formation.node.legacy.separate_view import repeatable_release
 from formation.pack.service import PackService
 from formation.supervision import report_fault
 
@@ -60,6 +61,7 @@ class Upload:
     settings: SavedSettings
     saved_targets: tuple[SavedTarget, ...]
     is_requested: bool
+    _remarks: set[str] = field(default_factory=set)
     _sent_bytes: int = 0
     _committed: AppBackup | None = None
     _total_bytes: dict[str, int] = field(default_factory=dict)
@@ -84,7 +86,7 @@ class Upload:
             failure = FormationError("an internal error occurred", hint="formation node logs")
         else:
             log.info("backup.done", target=visit.target.name, app=app.name, sent_bytes=self._sent_bytes)
-            warnings = (*backup.warnings, *self._findings())
+            warnings = (*backup.warnings, *self._findings(), *sorted(self._remarks))
             return Sent(taken_ms=backup.taken_ms, sent_bytes=self._sent_bytes, pause_ms=backup.pause_ms, warnings=warnings)
         pause_s = FULL_PAUSE_FACTOR * (local.now_ms() - tried_ms) // 1000 if isinstance(failure, TargetFullError) else 0
         if failure is self._folder_failure:
@@ -174,13 +176,15 @@ class Upload:
                 settings=self.settings,
                 saved_targets=self.saved_targets,
                 is_requested=self.is_requested,
+                remarks=self._remarks,
                 report=self._report,
             )
             try:
                 backup = await contents.send(visit.connection, repository)
                 self._sent_bytes += sum(folder.sent_bytes for folder in backup.folders)
                 if self._committed is None or not any(folder.is_target_full for folder in backup.folders):
-                    await visit.run(repository.commit, backup, visit.local.state.view.account_keys(app.owner))
+                    older = repeatable_release(app.name, backup.release)
+                    await visit.run(repository.commit, backup, visit.local.state.view.account_keys(app.owner), older)
                     self._committed = backup
                 return backup
             finally:

@@ -82,6 +82,8 @@ class Volumes:
     report: Callable[..., None]
     """See `Contents`."""
     takes_points: bool
+    remarks: set[str]
+    """See `Contents`."""
     _bases: dict[str, Base] = field(default_factory=dict)
     """Maps the id of a VM or of a detached volume to the tree against which its next backup is written."""
     _base_sizes_bytes: dict[str, int] = field(default_factory=dict)
@@ -116,9 +118,10 @@ class Volumes:
         if self.takes_points:
             # They come first, so that a restore by time prefers the backup, which also has the host folders.
             vm_ids = filter(is_vm_id, by_subject)
-            await try_points(
+            skipped = await try_points(
                 local, self.copies, self.disk_sets, app.owner, {vm_id: self._base_sizes_bytes.get(vm_id, 0) for vm_id in vm_ids}
             )
+            self.remarks.update(skipped)
         started_ms = local.now_ms()
         results = await self._export(by_subject)
         for subject, its_volumes in by_subject.items():
