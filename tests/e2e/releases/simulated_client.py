@@ -15,6 +15,7 @@ from formation.client import node
 from formation.client.apps import sources
 from formation.client.cloud import Cloud
 from formation.client.keystore import Signer
+from formation.core import event
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError
 
@@ -42,6 +43,8 @@ for each in pkgutil.walk_packages(formation.client.__path__, "formation.client."
         module.run_program = lambda *_, **__: SimpleNamespace(status=0, output=b"", errors=b"")
     if hasattr(module, "running_tree"):
         module.running_tree = lambda *_: None
+if record := sys.modules.get("formation.backup.target.record"):
+    record.verify_ed25519 = lambda *_: True
 node.NodeTransport = lambda *_, **__: SimpleNamespace(handle_request=handle_request, link=None)
 sources.describe_image = lambda _, wanted: {"digest": wanted, "architecture": "amd64"}
 sources.pull_image = sources.add_layer = lambda *_, **__: sources.describe_image(None, digest)
@@ -50,6 +53,6 @@ sources.build_image = lambda *_, **__: sources.describe_image(None, "sha256:" + 
 cloud, result = Cloud(node.Client("/unused"), lambda: Signer(key.account_id, key)), ""
 while expression := ask("result", result):
     try:
-        result = str(eval(expression, {"apps": cloud.apps}))
+        result = str(eval(expression, {"apps": cloud.apps, "cloud": cloud, "event": event}))
     except FormationError as exc:
         result = f"Error: {exc.message}"

@@ -16,9 +16,10 @@ from formation.core.event import ImageBuilt, ImageHeld, SnapshotWished
 from formation.core.spec import Resources
 from tests.e2e.test_upgrade import RELEASES_WITH_SEPARATE_VMS, unpack
 from tests.sim import test_app_backups
+from tests.sim.backups.folder_hosts import real_path, simulate_hosts
 from tests.sim.nodes.plan import APP
-from tests.sim.nodes.world import IMAGES
-from tests.unit.node.nodes import USER
+from tests.sim.nodes.world import IMAGES, World
+from tests.unit.node.nodes import OTHER, USER
 
 pytestmark = [pytest.mark.slow, pytest.mark.deep("releases")]
 
@@ -197,6 +198,9 @@ def test_keys_that_have_gained_an_effect_keep_the_root_disk(client, monkeypatch)
         assert await do(up) == {"last"}
         assert await do(lambda cloud: services_with(cloud, "boot_revision")) == {*NEWLY_EFFECTIVE, "last"}
         assert not await do(lambda cloud: cloud.apps.plan(directory).has_changes)
+        for _ in range(2):
+            await do(lambda cloud: cloud.apps.rollback(APP, yes=True))
+            assert await do(lambda cloud: services_with(cloud, "root_revision")) == {"last"}
         assert await do(lambda cloud: up(cloud, force_recreate=["labelled"])) == {"last", "labelled"}
 
     with subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
@@ -204,3 +208,129 @@ def test_keys_that_have_gained_an_effect_keep_the_root_disk(client, monkeypatch)
             test_app_backups.play(story, is_deployed=False)
         finally:
             process.kill()
+
+
+def play_with(client, story, **options):
+    """Run `story(world, do, old)`, where `old` evaluates an expression with the release's client."""
+    command, env = client
+
+    async def whole(world, user, do):
+        async def old(expression, at=0):
+            send(process, expression)
+            return await do(lambda _: serve(process, user._terminal), at)
+
+        world.quiet |= {"db", "web", "worker"}
+        await do(lambda _: serve(process, user._terminal))
+        await story(world, do, old)
+
+    with subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        try:
+            test_app_backups.play(whole, is_deployed=False, **options)
+        finally:
+            process.kill()
+
+
+def write_services(directory, services, *, version="0", **model):
+    def service(name):
+        return test_app_backups.DB | {"environment": {"SERVICE": name, "VERSION": version, "START_S": "0"}, "volumes": []}
+
+    model |= {"name": APP, "services": {name: service(name) | keys for name, keys in services.items()}}
+    (directory / "compose.yaml").write_text(json.dumps(model))
+
+
+def offline_in(specs):
+    return {spec.app.service for spec in specs if spec.guest and spec.guest.is_offline}
+
+
+@pytest.mark.parametrize("vm", ["shared", "own"])
+def test_a_release_leaves_a_service_offline_until_it_joins_another_network(client, vm):
+    async def story(world, do, old):
+        def write(version, networks):
+            shared = {"volumes": ["files:/files"]} if vm == "shared" else {}
+            services = {"db": {"networks": networks} | shared, "web": {"networks": ["inner", "outer"]} | shared}
+            model = {"networks": {"inner": {"internal": True}, "outer": {}}, "volumes": {"files": {}}}
+            write_services(directory, services | {"worker": {"network_mode": "none"}}, version=version, **model)
+
+        async def check(expression, expected, offline):
+            assert expected in await old(expression)
+            view = world[0].state.view
+            assert offline_in(each.spec for each in view.vms()) == offline
+            assert offline_in(each.spec for each in view.app(USER.account_id, APP).releases[-1].services) == offline
+
+        directory = world.folder / APP
+        up = f"apps.up({str(directory)!r}, yes=True, timeout_s=60)"
+        write("0", ["inner"])
+        await do(lambda cloud: cloud.apps.up(directory))
+        if vm == "own":
+            await do(lambda cloud: cloud.apps.regroup(APP, separate=True, yes=True))
+        write("1", ["inner"])
+        await check(up, "has_changed=True", {"db", "worker"})
+        await check(up, "has_changed=False", {"db", "worker"})
+        await check(f"apps.rollback({APP!r}, yes=True)", "has_changed=True", {"db", "worker"})
+        await check(f"cloud.vms.get('{APP}-db').update(env={{'VERSION': '9'}}, revert_after_s=0).name", "-db", {"db", "worker"})
+        write("2", ["inner", "outer"])
+        await check(up, "has_changed=True", {"worker"})
+        write_services(directory, {"worker": {"networks": ["inner"]}}, networks={"inner": {"internal": True}})
+        await do(lambda cloud: cloud.apps.up(directory, yes=True))
+        write_services(directory, {"worker": {"networks": ["inner"]}}, networks={"inner": {}})
+        await do(lambda cloud: cloud.apps.up(directory, yes=True))
+        assert offline_in(each.spec for each in world[0].state.view.vms()) == set()
+
+    play_with(client, story)
+
+
+def test_a_release_cannot_transfer_a_service_without_its_root(client):
+    async def story(world, do, old):
+        write_services(world.folder / APP, {"db": {}})
+        await do(lambda cloud: cloud.apps.up(world.folder / APP))
+        offer = f"cloud.wish(event.OwnershipTransferred(to={OTHER.account_id!r}), cloud.vms.get('{APP}-db').id)"
+        assert "lose the files that it has changed" in await old(offer)
+
+    play_with(client, story)
+
+
+@pytest.mark.parametrize("client", ["0.3.0"], indirect=True)
+def test_a_release_restores_an_app_with_many_volumes(client, tmp_path):
+    mounts, _ = CHANGES["many volumes"]
+
+    async def story(world, do, old):
+        write_file(world.folder / APP, mounts)
+        await do(lambda cloud: cloud.apps.up(world.folder / APP))
+        world.processes("db")[0].write(1)
+        world.worlds[0].volume_of[1] = f"{APP}-data"
+        await do(lambda cloud: cloud.backups.targets.add("usb", str(tmp_path)))
+        await do(lambda cloud: cloud.apps.backup(APP))
+        for _ in ("in place", "after down"):
+            assert "has_changed=True" in (result := await old(f"apps.restore({APP!r}, source='usb', yes=True)")), result
+            assert 1 in test_app_backups.rows_of(world)
+            await do(lambda cloud: cloud.apps.down(APP))
+
+    play_with(client, story)
+
+
+@pytest.mark.parametrize("client", ["0.3.0"], indirect=True)
+def test_a_release_keeps_a_host_folder_that_its_machine_lacks(client, monkeypatch):
+    monkeypatch.setattr(World, "has_host_folders", True)
+
+    async def story(world, do, old):
+        def write(version, **options):
+            service = {"volumes": ["/disk/media:/media:ro"], "x-formation": {"require": {"node": "n0"}} | options}
+            write_services(directory, {"web": service}, version=version)
+
+        def shares():
+            (vm,) = (each for each in world[0].state.view.vms() if each.spec.name == f"{APP}-web")
+            return bool(vm.spec.root_revision), [each.path for each in vm.spec.shares], world[0].state.view.volumes()
+
+        directory = world.folder / APP
+        up = f"apps.up({str(directory)!r}, yes=True, timeout_s=60)"
+        simulate_hosts(world, monkeypatch, None)
+        real_path(world, 0, "/disk/media").mkdir(parents=True)
+        write("0", mounts={"/media": "host"})
+        await do(lambda cloud: cloud.apps.up(directory, yes=True))
+        write("1")
+        assert "would mount an empty volume in place of the host folder /disk/media" in await old(up, at=1)
+        assert shares() == (False, ["/media"], ())
+        assert "release=2" in await old(up)
+        assert shares() == (True, ["/media"], ())
+
+    play_with(client, story, node_count=2)
