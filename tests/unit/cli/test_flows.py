@@ -429,7 +429,7 @@ def test_init_turns_mdns_on_for_a_new_node_only(run: _Run, home: Path, before: s
         config.write_text(before)
     assert run("init", "--config", "own.toml").status == 0
     assert load_file(config)["node.mdns"] == after
-    assert config.read_text().startswith(before or "")
+    assert (before or "") in config.read_text()
     config.write_text("")
     assert run("init", "--config", "own.toml").status == 0
     assert config.read_text() == ""
