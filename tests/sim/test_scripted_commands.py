@@ -42,3 +42,15 @@ def test_a_backup_says_if_it_has_recorded_no_point(tmp_path):
                 assert (status, "formation backup create shop--vm" in messages) == (0, is_skipped), messages
 
     play(story)
+
+
+def test_a_script_can_pause_an_app_twice():
+    async def story(world, user, _):
+        world.quiet.add("db")
+        with pytest.MonkeyPatch.context() as patch:
+            command = CommandLine(user._terminal, patch).run
+            assert (await command("compose -p shop pause"))[0] == 0
+            status, _, messages = await command("compose -p shop pause")
+        assert (status, "db is already paused" in messages) == (0, True)
+
+    play(story)

@@ -17,7 +17,7 @@ from formation.cli.compose.states import has_ended, is_auxiliary
 from formation.cli.framework.command import Yes
 from formation.client.vms.condition import service_of
 from formation.client.vms.containers import is_app_vm
-from formation.core.errors import ConflictError, FormationError, UsageError
+from formation.core.errors import FormationError, UsageError
 from formation.core.linux.signals import SIGNAL_NUMBERS
 
 StopTimeout = Annotated[
@@ -153,7 +153,7 @@ def pause_services(project: Project, services: Services = None) -> int:
     chosen = [vm for vm in project.vms(services) if services or not is_auxiliary(vm)]
     vms = [vm for vm in chosen if vm["phase"] == "running"]
     if not vms and (paused := [service_of(vm) for vm in chosen if vm["phase"] == "paused"]):
-        raise ConflictError(f"service {paused[0]} is already paused", hint=f"formation compose unpause {paused[0]}")
+        project.cli.out.warn(f"service {paused[0]} is already paused")
     return pause_vm(project.messages, [vm["vm_id"] for vm in vms]) if vms else 0
 
 
