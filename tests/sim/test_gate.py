@@ -59,6 +59,24 @@ def test_only_a_node_that_has_closed_the_gate_confirms_it():
     play(story, node_count=2)
 
 
+_NO_RULES = pytest.mark.xfail(reason="it has no router", raises=pytest.RaisesGroup(UnavailableError), strict=True)
+
+
+@pytest.mark.parametrize("vm", ["shared", pytest.param("own", marks=_NO_RULES)])
+def test_a_host_without_an_egress_filter_confirms_the_gate(monkeypatch, vm):
+    async def story(world, _user, do):
+        monkeypatch.setattr("formation.vmm.service.gate.why_no_egress_filter", lambda: "no seccomp")
+        networks, enclosing_id = world[0].vmm.context.apps.networks, world[0].vmm.guests.enclosing_id
+        vm_id = enclosing_id(world.processes("db")[0].vm.vm_id)
+        await do(close)
+        await do(confirm)
+        assert networks.is_cut_off(vm_id)
+        await do(end)
+        await eventually(lambda: not networks.is_cut_off(vm_id))
+
+    play(story, vm=vm)
+
+
 def test_a_schedule_waits_for_the_gate():
     async def story(world, user, do):
         def runs():

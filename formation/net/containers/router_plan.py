@@ -16,6 +16,7 @@ its node, so a line's meaning must not change.
 | `namespace N [SERVER]` | a namespace with a name server; with the node's name server, it has a mesh interface |
 | `address N ADDRESS` | a mesh address in a namespace |
 | `range N PREFIX SOURCE MTU` | its routes to the mesh |
+| `ipv4 N` | IPv6 is off on its two interfaces |
 | `udp N PORT` | its IPv6 replies from this port leave through the mesh |
 | `forwarding N [ADDRESS]` | it forwards packets, and keeps the replies from this mesh address out of its tunnels |
 | `guarded N [masquerade] [vpn]` | its owner may be a VPN, or is known as one; see `pack/guest/net/vpn/guard.c` |
@@ -34,12 +35,13 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import IPv4Address
 from itertools import product
 
 from formation.core.linux.private_ranges import LAN_NETWORKS
 from formation.core.model.vm_networks import Network
+from formation.core.model.workload.vpn import is_known_vpn
 from formation.core.spec import VmRecord
 from formation.core.spec.lan import lan_options
 from formation.core.spec.layout import options_of
@@ -57,9 +59,6 @@ _ANY_IPV4, _ANY_IPV6 = "0.0.0.0/0", "::/0"
 # The kernel reserves the tables 253 to 255. Each group has two tables after these, which are for arriving packets.
 _PRIVATE_TABLE, _MESH_TABLE = 256, 257
 _LISTED = re.compile(rb"^container ([0-9]{3}) (vm-[a-z2-7]{16}) (owner|member)$", re.MULTILINE)
-_VPN_IMAGE = re.compile(r"(vpn|wireguard|gluetun|nordlynx|surfshark)[^/]*$")
-# wg-quick needs this to route the internet into a tunnel.
-_WG_QUICK_SYSCTL = "net.ipv4.conf.all.src_valid_mark"
 _NAME = re.compile(r"[a-z0-9_.-]{1,253}")
 
 
@@ -95,9 +94,19 @@ class Container:
 
 
 def write_plan(
-    containers: Sequence[Container], *, networks: Networks, mesh: MeshRoutes | None, lan_lines: Sequence[str] = ()
+    containers: Sequence[Container],
+    *,
+    networks: Networks,
+    mesh: MeshRoutes | None,
+    lan_lines: Sequence[str] = (),
+    is_cut_off: bool = False,
 ) -> bytes:
-    """Return the input of `agent router apply`. The module `lan_plan` writes `lan_lines`."""
+    """Return the input of `agent router apply`.
+
+    Args:
+      lan_lines: from the module `lan_plan`.
+      is_cut_off: no container may connect through the user-mode network.
+    """
     plan = _Plan(containers, networks, mesh)
     lines = (
         *plan.names(),
@@ -106,7 +115,7 @@ def write_plan(
         *plan.namespaces(),
         *plan.vpns(),
         *plan.tables(),
-        *plan.rules(),
+        *plan.rules(is_cut_off=is_cut_off),
         *plan.addressing(),
         *lan_lines,
         "end",
@@ -122,6 +131,8 @@ def parse_listing(output: bytes) -> tuple[bool, dict[str, Membership]]:
 
 class _Plan:
     def __init__(self, containers: Sequence[Container], networks: Networks, mesh: MeshRoutes | None) -> None:
+        self._without_ipv6 = {each.number for each in containers if _needs_no_ipv6(each)}
+        containers = [replace(each, ipv6="") if each.number in self._without_ipv6 else each for each in containers]
         self._containers = sorted(containers, key=lambda each: (each.number, not each.membership.is_owner, each.record.vm_id))
         self._networks, self._mesh = networks, mesh
         self._owners = {each.number: each for each in reversed(self._containers)}
@@ -160,6 +171,8 @@ class _Plan:
     def namespaces(self) -> Iterator[str]:
         for each in self._containers:
             yield f"namespace {each.number} {self._mesh.name_server if self._mesh else ''}".rstrip()
+            if each.number in self._without_ipv6:
+                yield f"ipv4 {each.number}"
             yield from (f"address {each.number} {address}" for address in each.mesh_addresses)
             if self._mesh is None:
                 continue
@@ -177,12 +190,9 @@ class _Plan:
         for vpn in (each for each in self._containers if _may_change_network(each.record)):
             sharing = (each for each in self._containers if each.number == vpn.number)
             yield from (f"forwarding {vpn.number} {each.ipv4}".rstrip() for each in sharing)
-            # A guard would remove the routes to the LAN, and its NAT would open the mesh to it.
-            if vpn.membership.is_owner and options_of(vpn.record.spec).lan is None and (guest := vpn.record.spec.guest):
+            if _is_guarded(vpn):
                 # A server such as wg-easy sets up NAT only for eth0, which in Docker also leads to the other containers.
-                is_server = guest.sysctls.get("net.ipv4.ip_forward") == "1"
-                is_vpn = _VPN_IMAGE.search(vpn.record.spec.image_name) or guest.sysctls.get(_WG_QUICK_SYSCTL) == "1"
-                yield f"guarded {vpn.number}{' masquerade' if is_server else ''}{' vpn' if is_vpn else ''}"
+                yield f"guarded {vpn.number}{' masquerade' * _is_server(vpn)}{' vpn' * _is_vpn(vpn)}"
 
     def tables(self) -> Iterator[str]:
         for each in self._containers:
@@ -200,11 +210,11 @@ class _Plan:
                 if self._group(each) in reached:
                     yield from self._lines_for("route", each, offset=offset)
 
-    def rules(self) -> Iterator[str]:
+    def rules(self, *, is_cut_off: bool) -> Iterator[str]:
         # The node lets such a VM reach its NAS, which only its kernel may use.
         is_sealed_here = any(each.record.spec.is_sealed and each.record.spec.nas_mounts for each in self._containers)
         for owner in self._owners.values():
-            if is_sealed_here or (owner.record.spec.guest and owner.record.spec.guest.is_offline):
+            if is_cut_off or is_sealed_here or (owner.record.spec.guest and owner.record.spec.guest.is_offline):
                 yield from self._offline_lines(owner)
         for each in self._containers:
             yield from self._lines_for("rule", each, offset=self._offsets[self._group(each)])
@@ -281,6 +291,26 @@ class _Plan:
 def _may_change_network(record: VmRecord) -> bool:
     options = options_of(record.spec)
     return options.needs_modules and (options.is_privileged or not {"NET_ADMIN", "ALL"}.isdisjoint(options.added_capabilities))
+
+
+def _is_guarded(each: Container) -> bool:
+    """A guard would remove the routes to the LAN, and its NAT would open the mesh to it."""
+    return each.membership.is_owner and _may_change_network(each.record) and options_of(each.record.spec).lan is None
+
+
+def _is_vpn(each: Container) -> bool:
+    spec = each.record.spec
+    return spec.guest is not None and is_known_vpn(spec.image_name, spec.guest.sysctls, options_of(spec).kernel_files)
+
+
+def _is_server(each: Container) -> bool:
+    guest = each.record.spec.guest
+    return guest is not None and guest.sysctls.get("net.ipv4.ip_forward") == "1"
+
+
+def _needs_no_ipv6(each: Container) -> bool:
+    """A VPN client gets none, as in Docker: gluetun takes any route, even that for multicast, for a way to IPv6 servers."""
+    return bool(each.ipv4) and not each.is_deleted and _is_guarded(each) and _is_vpn(each) and not _is_server(each)
 
 
 def _own_names(record: VmRecord) -> tuple[str, ...]:

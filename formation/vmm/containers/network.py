@@ -6,6 +6,7 @@ that, so it never leads to another container of a migrated or restored guest.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -76,6 +77,8 @@ class ContainerNetworks:
     def __init__(self, *, state: State, net: NetService, lan: LanService | None) -> None:
         self._state, self._net, self._lan = state, net, lan
         self._routers: dict[str, _Router] = {}
+        self.is_cut_off: Callable[[str], bool] = lambda _app_vm_id: False
+        """Whether an app VM must itself refuse its containers' outbound connections."""
 
     async def prepare(self, app_vm: BootedVm, container_id: str) -> None:
         """Give a container its namespace and the ports of its lease, before it starts. Raises `FormationError`."""
@@ -140,7 +143,11 @@ class ContainerNetworks:
     async def refresh(self, app_vm: BootedVm) -> None:
         """Do now what `follow` would do next. That also retries and reports a failure."""
         with suppress(FormationError):
-            await self._update(self._router(app_vm))
+            await self.update(app_vm)
+
+    async def update(self, app_vm: BootedVm) -> None:
+        """Return once the guest has the present plan. Raises `FormationError`."""
+        await self._update(self._router(app_vm))
 
     def private_addresses(self, app_vm_id: str) -> dict[str, str]:
         """Return the addresses at which an app VM's containers reach each other without the mesh, by id."""
@@ -167,6 +174,7 @@ class ContainerNetworks:
             scopes.networks.serial,
             view.ipv4_range(),
             bool(router.plan),
+            self.is_cut_off(router.vm.vm_id),
             own,
             router.lan.inputs(router.containers),
         )
@@ -210,7 +218,13 @@ class ContainerNetworks:
         mesh = self._mesh_routes(router)
         router.containers = self._find_containers(router, record.owner, is_on_mesh=mesh is not None)
         lan_lines = await router.lan.plan_lines(router.containers)
-        plan = write_plan(list(router.containers.values()), networks=self._net.scopes.networks, mesh=mesh, lan_lines=lan_lines)
+        plan = write_plan(
+            list(router.containers.values()),
+            networks=self._net.scopes.networks,
+            mesh=mesh,
+            lan_lines=lan_lines,
+            is_cut_off=self.is_cut_off(record.vm_id),
+        )
         if len(plan) > PLAN_SIZE_MAX_BYTES:
             raise ConflictError("the app's services have too many names", hint="remove some of their network aliases")
         if plan != router.plan:

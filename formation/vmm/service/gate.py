@@ -3,11 +3,14 @@
 A new process or interface needs nothing from here, because the hypervisor and the mesh read the gates before its guest runs.
 
 A gate first holds only new connections, while the app VM ends the present ones between two requests.
+
+On a host without an egress filter, an app VM refuses its containers' outbound connections itself. Each gets the router's plan
+before it starts.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import suppress
 
 import structlog
@@ -15,8 +18,11 @@ import trio
 
 from formation.core.errors import FormationError, HostError
 from formation.core.model.workload.gate import Gate, Gates, gate_of, gates_of
+from formation.core.own_names import own_name
+from formation.core.spec import VmRecord
 from formation.pack.guest import AGENT_PROGRAM
 from formation.vmm.hypervisor.interface import BootedVm
+from formation.vmm.hypervisor.process.jail import why_no_egress_filter
 from formation.vmm.lifecycle.context import LifecycleContext
 
 log = structlog.get_logger(__name__)
@@ -45,11 +51,23 @@ class GateKeeper:
         self._applied_serial = -1
         """An earlier node process may have left any gate closed."""
         self._hypervisor.follow_gates(self._wanted)
+        self._apps = context.apps
+        self._apps.networks.is_cut_off = lambda vm_id: bool(why_no_egress_filter()) and self._wanted(vm_id) is Gate.CLOSED
 
     def is_closed(self, vm_id: str) -> bool:
         """Whether this node has closed the gate of a VM's app."""
         record = self._state.view.vm(vm_id)
         return record is not None and gate_of(record, self._applied).is_closed
+
+    def check_blocks_outbound(self, owner: str, app: str) -> None:
+        """Raise `HostError` if a closed gate would leave one of an app's VMs on this node its outbound connections."""
+        if not (why := why_no_egress_filter()):
+            return
+        for record in filter(None, map(self._state.view.vm, self._runtimes)):
+            spec = record.spec
+            if spec.app and (record.owner, spec.app.app) == (owner, app) and not (spec.is_app_vm or spec.runs_in):
+                message = f"it cannot block the outbound connections of {own_name(spec.name)}, which has a VM of its own: {why}"
+                raise HostError(message, hint="formation doctor")
 
     async def run(self) -> None:
         """Follow the workflows until cancelled."""
@@ -80,16 +98,26 @@ class GateKeeper:
 
     async def _drain(self, apps: Collection[tuple[str, str]]) -> None:
         async with trio.open_nursery() as nursery:
-            for vm_id, runtime in self._runtimes.items():
-                record, vm = self._state.view.vm(vm_id), runtime.live_vm
-                if record is None or record.spec.app is None or vm is None or vm.is_paused or runtime.is_asleep:
-                    continue
-                if record.spec.is_app_vm and (record.owner, record.spec.app.app) in apps:
+            for record, vm in self._running_app_vms():
+                if record.spec.app and (record.owner, record.spec.app.app) in apps:
                     nursery.start_soon(_end_connections, vm)
         self._drained = {*(self._drained or ()), *apps}
 
+    def _running_app_vms(self) -> Iterator[tuple[VmRecord, BootedVm]]:
+        for vm_id, runtime in list(self._runtimes.items()):
+            record, vm = self._state.view.vm(vm_id), runtime.live_vm
+            if record is not None and record.spec.is_app_vm and vm is not None and not (vm.is_paused or runtime.is_asleep):
+                yield record, vm
+
     async def _apply_all(self) -> None:
         failures = []
+        # This comes first, or a connection could replace one that the hypervisor's gate ends.
+        for record, vm in self._running_app_vms() if why_no_egress_filter() else ():
+            if record.vm_id in self._apps.guests and (gate_of(record, self._seen).is_closed or self.is_closed(record.vm_id)):
+                try:
+                    await self._apps.networks.update(vm)
+                except FormationError as exc:
+                    failures.append(HostError(exc.message, hint=exc.hint))
         # A deleted VM keeps its gate until its process has ended.
         for vm_id in filter(self._state.view.vm, self._hypervisor.inventory()):
             try:

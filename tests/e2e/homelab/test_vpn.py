@@ -101,7 +101,7 @@ services:
   server:
     image: wireguard
     cap_add: [NET_ADMIN]
-    ports: ['51821:51820/udp']
+    ports: ['51820:51820/udp']
     {more}
     environment:
       CONFIG: |
@@ -115,6 +115,13 @@ services:
         AllowedIPs = 172.31.0.2
   wiki: {{image: whoami}}
 """
+WG_EASY = """volumes: ["/lib/modules:/lib/modules:ro"]
+    sysctls:
+      - net.ipv4.ip_forward=1
+      - net.ipv4.conf.all.src_valid_mark=1
+      - net.ipv6.conf.all.disable_ipv6=0
+      - net.ipv6.conf.all.forwarding=1
+      - net.ipv6.conf.default.forwarding=1"""
 
 
 @pytest.fixture
@@ -209,6 +216,7 @@ def test_a_service_behind_a_vpn_is_reachable_and_never_leaks(attic):
     attic.formation("up", "--yes", cwd=project)
     await_start(attic, "media-vpn")
     assert_tunnelled()
+    assert "dev eth" not in inside(attic, "media-vpn", "ip -6 route list table all")
     attic.formation("up", cwd=lan.project("front", PROXY))
     assert_connected()
 
@@ -248,12 +256,12 @@ def test_a_service_behind_a_vpn_is_reachable_and_never_leaks(attic):
 
 @pytest.mark.parametrize(
     ("more", "masqueraded"),
-    [("sysctls: [net.ipv4.ip_forward=1]", "eth0"), ("x-formation: {vm: own}", "eth+")],
+    [(WG_EASY, "eth0"), ("x-formation: {vm: own}", "eth+")],
     ids=["like wg-easy", "like linuxserver in its own VM"],
 )
 def test_a_server_leads_its_peers_to_the_internet_the_lan_and_other_services(attic, more, masqueraded):
     lan, phone = attic.lan, attic.lan.client
-    keys, interface = start_peer(phone, "172.31.0.2/24", f"endpoint {attic.address}:51821 allowed-ips 0.0.0.0/0")
+    keys, interface = start_peer(phone, "172.31.0.2/24", f"endpoint {attic.address}:51820 allowed-ips 0.0.0.0/0")
     phone.run(f"ip route replace default dev {interface}; ip route add {lan.nas.address} dev {interface}")
     attic.formation("up", "--yes", cwd=lan.project("home", SERVER.format(more=more, interface=masqueraded, **keys)))
     wiki = inside(attic, "home-wiki", "hostname -i").strip()

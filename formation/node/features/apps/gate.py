@@ -10,13 +10,12 @@ import trio
 
 from formation.api.apps import GET_GATE, ShownGate
 from formation.core.codec import decode, encode
-from formation.core.errors import DeniedError, FormationError, HostError, UnavailableError, UsageError
+from formation.core.errors import DeniedError, FormationError, UnavailableError, UsageError
 from formation.core.ids import NodeId
 from formation.core.model.workload.gate import closes_gate
 from formation.core.model.workload.workflow import Workflow
 from formation.node.http.route import ApiRoute, RouteRequest, json_route
 from formation.node.queries.local import LocalNode
-from formation.vmm.hypervisor.process.jail import why_no_egress_filter
 from formation.vmm.service.gate import GateKeeper
 
 PROTOCOL = "/formation/gate/1"
@@ -105,5 +104,5 @@ class GateApi:
         if workflow_id != expected.workflow_id or revision < expected.revision:
             raise UnavailableError("its state is not up to date", hint="try again")
         await self._keeper.apply()
-        if workflow is not None and not workflow.allows_egress and (why := why_no_egress_filter()):
-            raise HostError(f"it cannot block outbound connections: {why}", hint="formation doctor")
+        if workflow is not None and not workflow.allows_egress:
+            self._keeper.check_blocks_outbound(expected.owner, expected.app)

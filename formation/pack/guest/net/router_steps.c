@@ -60,6 +60,11 @@ static void set_namespace(const struct step *step) {
 
 static void set_address(const struct step *step) { add_mesh_address(step->words[0]); }
 
+static void set_ipv4(const struct step *step) {
+    for (const char **name = (const char *[]){"eth0", "eth1", NULL}; *name; name++)
+        set_interface_option("ipv6", *name, "disable_ipv6", netlink.is_deleting ? "0" : "1");
+}
+
 static void set_udp(const struct step *step) { add_mesh_udp_port(atoi(step->words[0])); }
 
 static void set_forwarding(const struct step *step) {
@@ -185,6 +190,7 @@ static const struct kind {
     {"namespace", set_namespace, false},
     {"address", set_address, true},
     {"range", set_range, true},
+    {"ipv4", set_ipv4, true},
     {"udp", set_udp, true},
     {"replies", set_replies, true},
     {"forwarding", set_forwarding, true},

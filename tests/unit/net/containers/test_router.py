@@ -13,6 +13,8 @@ import dns.message
 import pytest
 
 from formation.core.model.vm_networks import Aliases, Network, Port, Rule
+from formation.core.model.workload.container import ContainerOptions
+from formation.core.model.workload.guest import GuestOptions
 from formation.core.scaling import Scaling
 from formation.net.config.acl import Networks
 from formation.net.containers.namespaces import Membership, private_address
@@ -77,9 +79,9 @@ class AppVm:
         assert done.returncode == status, done.stdout + done.stderr
         return done.stdout
 
-    def apply(self, *containers, mesh=MESH, last=b"end\n", status=0):
+    def apply(self, *containers, mesh=MESH, last=b"end\n", status=0, is_cut_off=False):
         # The handshake's program would stay attached to this machine's root cgroup.
-        plan = write_plan(containers, networks=self.networks, mesh=mesh).replace(b"handshake\n", b"")
+        plan = write_plan(containers, networks=self.networks, mesh=mesh, is_cut_off=is_cut_off).replace(b"handshake\n", b"")
         self.run(program(), "router", "apply", data=plan.removesuffix(b"end\n") + last, status=status)
 
     def open(self, where, address="", kind=socket.SOCK_DGRAM):
@@ -167,6 +169,55 @@ def test_without_the_mesh_other_names_go_upstream(vm):
         upstream.bind(("10.0.2.3", 53))
         client.sendto(query := dns.message.make_query("nas", "A").to_wire(), ("127.0.0.11", 53))
         assert upstream.recv(512) == query
+
+
+def vpn(image, *, sysctls=None, **options):
+    options = ContainerOptions(needs_modules=True, added_capabilities=("NET_ADMIN",), **options)
+    return service("d", "vpn", 133, "front", image_name=image, guest=GuestOptions(container=options, sysctls=sysctls or {}))
+
+
+@pytest.mark.parametrize(
+    ("image", "has_tun", "is_known"),
+    [
+        ("qmcgaw/gluetun", False, True),
+        ("someone/pia", True, True),
+        ("tailscale/tailscale", True, False),
+        ("pihole", False, False),
+    ],
+)
+def test_a_vpn_is_known_by_its_name_or_its_device(image, has_tun, is_known):
+    owner = vpn(image, kernel_files={"/dev/net/tun": "tun"} if has_tun else {})
+    assert f"guarded 133{' vpn' * is_known}" in write_plan([owner], networks=Networks(), mesh=MESH).decode().splitlines()
+
+
+def test_a_vpn_client_has_no_ipv6_route(vm):
+    """Gluetun would then choose IPv6 servers. It lists all tables, and ignores only the loopback address."""
+
+    def destinations():
+        enter = ("nsenter", "--net=/run/formation/network/133/namespace")
+        return {line.split(b" dev ")[0] for line in vm.run(*enter, "ip", "-6", "route", "list", "table", "all").splitlines()}
+
+    client, member = vpn("qmcgaw/gluetun"), service("e", "torrent", 133, "front", network_of="shop-vpn")
+    vm.apply(WEB, client, member)
+    assert destinations() <= {b"::1", b"local ::1"}
+    assert vm.seen_as(WEB, member, member.ipv4) == WEB.ipv4
+    with vm.open(NODE) as node, vm.open(client) as asking:
+        vm.run("ip", "-n", "node", "address", "add", "169.254.1.53/32", "dev", "tap")
+        node.bind(("169.254.1.53", 53))
+        asking.sendto(query := dns.message.make_query("wiki", "A").to_wire(), ("127.0.0.11", 53))
+        assert node.recv(512) == query
+
+    server = vpn("wg-easy", sysctls={"net.ipv4.ip_forward": "1", "net.ipv4.conf.all.src_valid_mark": "1"})
+    vm.apply(WEB, server)
+    assert vm.seen_as(WEB, server, server.ipv6) == WEB.ipv6
+
+
+def test_containers_that_are_cut_off_reach_only_each_other(vm):
+    vm.apply(API, DB, is_cut_off=True)
+    assert vm.is_dropped(API, NODE, "10.0.2.2")
+    assert vm.seen_as(API, DB, private_address(DB.number)) == private_address(API.number)
+    vm.apply(API, DB)
+    assert vm.seen_as(API, NODE, "10.0.2.2") == private_address(API.number)
 
 
 def test_changes_apply_to_running_containers(vm):
