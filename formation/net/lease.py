@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Protocol
 
 import msgspec
 import trio
 
 from formation.core.spec import PortMap
+from formation.net.config.port_rules import StandbyPort
 from formation.net.host.public_address import LOOPBACK
 from formation.net.mesh import MeshNic
 
@@ -94,6 +95,9 @@ class PortForwarder(Protocol):
 
     def why_not_open(self, key: tuple[str, int], address: str, reserved: Collection[tuple[str, int]]) -> str:
         """Return why this node could not open a port for a new service; empty if it could, or if an app has the port."""
+
+    def standby_ports(self) -> Mapping[str, tuple[StandbyPort, ...]]:
+        """Return the ports that it forwards to this node's own guests, and that the kernel can serve in its place, by VM id."""
 
     def adjust(self) -> None:
         """Close and open listeners at once, after a change of the reserved ports."""

@@ -15,6 +15,7 @@ them from `forward_ports`.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import random
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Set
@@ -543,7 +544,7 @@ class NetService:
             return
         try:
             guests = self._tap_guests(self._kernel)
-            if (wanted := self._publication(guests.values())) is None:
+            if (wanted := self._publication(await self._with_standby(guests, self._kernel))) is None:
                 self._on_tap = frozenset()
                 await self._kernel.remove()
             else:
@@ -574,6 +575,18 @@ class NetService:
         }
         running = kernel.running_taps() if guests else frozenset()
         return {vm_id: guest for vm_id, guest in guests.items() if guest.tap in running}
+
+    async def _with_standby(self, guests: dict[str, Guest], kernel: KernelPorts) -> list[Guest]:
+        standby = self.forwarder.standby_ports() if self.forwarder is not None else {}
+        found, running = dict(guests), kernel.running_taps() if standby and await kernel.can_stand_by() else frozenset()
+        for vm_id, ports in standby.items():
+            lease, ipv4 = self._leases.get(vm_id), self._guest_ipv4(vm_id)
+            if lease and lease.mesh and ipv4 and lease.mesh.tap in running:
+                guest = guests.get(vm_id) or Guest(
+                    tap=lease.mesh.tap, ipv4=ipv4, ipv6=IPv6Address(lease.mesh.address), ports=()
+                )
+                found[vm_id] = dataclasses.replace(guest, standby=ports)
+        return list(found.values())
 
     def _publication(self, guests: Collection[Guest]) -> Publication | None:
         if not guests or self._mesh is None or (mesh_ipv4 := self._mesh.ipv4_range()) is None:

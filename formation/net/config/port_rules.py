@@ -9,6 +9,8 @@ addresses joins it to the mesh namespace:
 Rules: (1) the host diverts only what its own firewall has accepted; (2) the namespace tracks only packets from the veth, and
 packets from a publishing guest to addresses outside the mesh; (3) a guest can send out only replies, and datagrams from a
 published UDP port to destinations that the egress policy allows; (4) no client appears to a guest with a mesh address.
+
+A port that the node's process forwards takes this path only while the host has no socket for a packet, as during a restart.
 """
 
 from __future__ import annotations
@@ -17,8 +19,9 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from hashlib import blake2b
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Network
+from typing import NamedTuple
 
-from formation.core.linux.private_ranges import PRIVATE_NETWORKS
+from formation.core.linux.private_ranges import LAN_NETWORKS, PRIVATE_NETWORKS
 from formation.core.spec import PortMap
 from formation.net.config.egress import EgressTarget, Rule
 from formation.net.config.firewall import TAP_PREFIX, TRUSTED_MARK
@@ -48,8 +51,22 @@ _RESETS_WITH_VALID_CHECKSUM = "; ".join(
     for flags in _TCP_FLAGS
 )
 
+_PORT = "meta l4proto . th dport"
+# Any socket matches. A guest would send its datagrams for the internet through its first interface.
+_UNLESS_SERVED = f"socket transparent <= 1 accept; meta l4proto udp ip saddr != {{ {', '.join(LAN_NETWORKS)} }} accept"
+STANDBY_PROBE = f"table ip formation_probe {{ chain standby {{ {_UNLESS_SERVED}; }}; }}\ndelete table ip formation_probe\n"
+"""Commands that change nothing, and fail if the kernel cannot have standby ports."""
+
 Connection = tuple[IPv4Address, int, int]
 """A TCP connection to a published port: the client's address, its port, and the host port."""
+
+
+class StandbyPort(NamedTuple):
+    """A port that the node's process forwards to a guest of its own."""
+
+    address: IPv4Address
+    """0.0.0.0 means all."""
+    port: PortMap
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,10 +77,16 @@ class Guest:
     ipv4: IPv4Address
     ipv6: IPv6Address
     ports: tuple[PortMap, ...]
+    standby: tuple[StandbyPort, ...] = ()
     is_offline: bool = False
     """Whether it may send only replies."""
     rules: tuple[Rule, ...] = ()
     """Its app's exceptions to the egress policy. This path does not redirect."""
+
+    @property
+    def has_udp(self) -> bool:
+        """Whether datagrams can reach it."""
+        return any(port.transport == "udp" for port in (*self.ports, *(each.port for each in self.standby)))
 
     @property
     def zone(self) -> int:
@@ -117,17 +140,18 @@ def write_host_rules(wanted: Publication, *, table: str, link: str, has_nat: boo
         the veth would not be translated back.
       exempt: connections that the hypervisor's listener accepted, and that stay with it.
     """
-    ports = _set(f"{port.transport} . {port.host_port}" for guest in wanted.guests for port in guest.ports)
-    has_udp = any(port.transport == "udp" for guest in wanted.guests for port in guest.ports)
+    ports = [_key(port) for guest in wanted.guests for port in guest.ports]
+    has_udp = any(guest.has_udp for guest in wanted.guests)
     # The rule turns on the host's connection tracking, whose reassembly fragmented datagrams need. It is omitted if possible.
     translated = "ct status & (snat | dnat) != 0 accept" if has_nat or has_udp else ""
     kept = _set(f"{address} . {client_port} . {port}" for address, client_port, port in sorted(exempt))
 
     def divert(family: str, address: IPv4Address | IPv6Address, skips: Iterable[str], next_hop: str, others: str = "") -> str:
+        to_address = "" if address.is_unspecified else f"{family} daddr {address}"
         return f"""
   chain divert {{
     type filter hook input priority {_AFTER_FIREWALL}
-    meta pkttype host {"" if address.is_unspecified else f"{family} daddr {address}"} meta l4proto . th dport {ports} goto guest
+    {f"meta pkttype host {to_address} {_PORT} {_set(ports)} goto guest" if ports else ""}
     {others}
   }}
   chain guest {{
@@ -146,10 +170,16 @@ def write_host_rules(wanted: Publication, *, table: str, link: str, has_nat: boo
         translated,
         f"ip saddr . tcp sport . tcp dport {kept} accept" if exempt else "",
     )
-    broadcasts = f"meta pkttype broadcast meta l4proto . th dport {ports} goto broadcast" if wanted.ipv4.is_unspecified else ""
+    others = [f"meta pkttype broadcast {_PORT} {_set(ports)} goto broadcast"] if ports and wanted.ipv4.is_unspecified else []
+    standby = _standby_ports(wanted)
+    others += (f"meta pkttype host {to} {_PORT} {_set(_key(port) for _, port in standby[to])} goto standby" for to in standby)
     readdressed = "; ".join(f"meta l4proto udp ip saddr {lan.network} ip daddr set {lan.ip} goto guest" for lan in wanted.lans)
     rules = f"""{clear_host_rules(table)}
-table ip {table} {{{divert("ip", wanted.ipv4, skips, str(GATEWAY_IPV4), broadcasts)}
+table ip {table} {{{divert("ip", wanted.ipv4, skips, str(GATEWAY_IPV4), "; ".join(others))}
+  chain standby {{
+    {_UNLESS_SERVED if standby else ""}
+    goto guest
+  }}
   # A reply comes from the destination of its request, which must therefore be the host.
   chain broadcast {{
     {readdressed}
@@ -206,14 +236,20 @@ table ip6 {table} {{{divert("ip6", wanted.ipv6, skips, "ff02::1")}
 
 def write_mesh_rules(wanted: Publication) -> str:
     """Return one transaction that replaces the namespace's table."""
-    ports = [(guest, port, f"{port.transport} . {port.host_port}") for guest in wanted.guests for port in guest.ports]
-    port_zones = _set(f"{key} : {guest.zone}" for guest, _, key in ports)
+    ports = [(guest, port) for guest in wanted.guests for port in guest.ports]
+    groups = [*_standby_ports(wanted).items(), *([("", ports)] if ports else [])]
+    port_zones = ((to, _set(f"{_key(port)} : {guest.zone}" for guest, port in group)) for to, group in groups)
+    tracked = "; ".join(
+        f'iifname "{UPLINK}" {to} meta pkttype set host ct zone set {_PORT} map {zones} accept' for to, zones in port_zones
+    )
     # The containers of an app VM share a tap. The mesh firewall has verified the source address.
     ipv4_zones = _set(f"{guest.ipv4} : {guest.zone}" for guest in wanted.guests)
     ipv6_zones = _set(f"{guest.ipv6} : {guest.zone}" for guest in wanted.guests)
-    to_ipv4 = _set(f"{key} : {guest.ipv4} . {port.guest_port}" for guest, port, key in ports)
-    to_ipv6 = _set(f"{key} : {guest.ipv6} . {port.guest_port}" for guest, port, key in ports)
-    senders = [(guest, port) for guest, port, _ in ports if port.transport == "udp" and wanted.source and not guest.is_offline]
+    targets = ((to, _set(f"{_key(port)} : {guest.ipv4} . {port.guest_port}" for guest, port in group)) for to, group in groups)
+    to_ipv4 = "; ".join(f'iifname "{UPLINK}" meta nfproto ipv4 {to} dnat ip to {_PORT} map {each}' for to, each in targets)
+    ipv6_targets = _set(f"{_key(port)} : {guest.ipv6} . {port.guest_port}" for guest, port in ports)
+    to_ipv6 = f'iifname "{UPLINK}" meta nfproto ipv6 dnat ip6 to {_PORT} map {ipv6_targets}' if ports else ""
+    senders = [(guest, port) for guest, port in ports if port.transport == "udp" and wanted.source and not guest.is_offline]
     may_send = "; ".join(f"ip saddr {guest.ipv4} udp sport {port.guest_port} goto egress" for guest, port in senders)
     send_as = "; ".join(
         f'oifname "{UPLINK}" ip saddr {guest.ipv4} udp sport {port.guest_port} snat ip to {wanted.source}:{port.host_port}'
@@ -239,7 +275,7 @@ table inet {MESH_TABLE} {{
     ip daddr {wanted.mesh_ipv4} iifname != "{UPLINK}" accept
     ip6 daddr {_set(map(str, (*wanted.mesh_ipv6, "fe80::/10", "ff00::/8")))} iifname != "{UPLINK}" accept
     # IPv6 packets arrive in multicast frames.
-    iifname "{UPLINK}" meta pkttype set host ct zone set meta l4proto . th dport map {port_zones} accept
+    {tracked}
     iifname "{UPLINK}" drop
     iifname != "{TAP_PREFIX}*" accept
     ip daddr != {{ {GATEWAY_IPV4}, {NAME_SERVER_IPV4} }} ct zone set ip saddr map {ipv4_zones}
@@ -251,8 +287,8 @@ table inet {MESH_TABLE} {{
   }}
   chain to_guest {{
     type nat hook prerouting priority dstnat
-    iifname "{UPLINK}" meta nfproto ipv4 dnat ip to meta l4proto . th dport map {to_ipv4}
-    iifname "{UPLINK}" meta nfproto ipv6 dnat ip6 to meta l4proto . th dport map {to_ipv6}
+    {to_ipv4}
+    {to_ipv6}
   }}
   chain sources {{
     type nat hook postrouting priority srcnat
@@ -294,6 +330,19 @@ table inet {MESH_TABLE} {{
   }}
 }}
 """
+
+
+def _standby_ports(wanted: Publication) -> dict[str, list[tuple[Guest, PortMap]]]:
+    """Return the guests' standby ports by the match for their address, the wildcard last."""
+    found: dict[str, list[tuple[Guest, PortMap]]] = {}
+    for guest in wanted.guests:
+        for address, port in guest.standby:
+            found.setdefault("" if address.is_unspecified else f"ip daddr {address}", []).append((guest, port))
+    return dict(sorted(found.items(), key=lambda item: not item[0]))
+
+
+def _key(port: PortMap) -> str:
+    return f"{port.transport} . {port.host_port}"
 
 
 def _sent_to(target: EgressTarget) -> str:

@@ -28,6 +28,7 @@ from formation.net.config.firewall import TAP_PREFIX
 from formation.net.config.port_rules import (
     MESH_TABLE,
     ROUTE_MARK,
+    STANDBY_PROBE,
     UPLINK,
     Connection,
     Publication,
@@ -95,6 +96,7 @@ class KernelPorts:
         self._table = host_table_of(namespace.name)
         self._link = _link_of(namespace.name)
         self._is_clear = False
+        self._can_stand_by: bool | None = None
         self._written: dict[Path, str] = {}
         """The rules that this process last wrote, by namespace."""
         self._applied: tuple[Publication, list[bytes]] | None = None
@@ -104,6 +106,17 @@ class KernelPorts:
         """Return the taps that a hypervisor has open."""
         with within(self._namespace):
             return frozenset(running_names(TAP_PREFIX))
+
+    async def can_stand_by(self) -> bool:
+        """Return whether the kernel has `nft_socket`, without which it would reject all rules along with the standby ports."""
+        if self._can_stand_by is None:
+            try:
+                await trio.to_thread.run_sync(lambda: run_commands(STANDBY_PROBE, namespace=self._namespace))
+            except HostError:
+                self._can_stand_by = False
+            else:
+                self._can_stand_by = True
+        return self._can_stand_by
 
     async def apply(self, wanted: Publication) -> None:
         """Install or repair the path. If nothing has changed, this costs three netlink requests.
@@ -167,7 +180,7 @@ class KernelPorts:
         """Let datagrams above the mesh's MTU reach the guests. `dup` forbids fragmenting them, and virtio-net accepts them."""
         with Netlink(self._namespace) as inside:
             for guest in wanted.guests:
-                if any(port.transport == "udp" for port in guest.ports) and (tap := await inside.link(guest.tap)) is not None:
+                if guest.has_udp and (tap := await inside.link(guest.tap)) is not None:
                     await inside.raise_link(tap.index, mtu=_MTU)
 
     async def _connect(self, host: Netlink) -> None:

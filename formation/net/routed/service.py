@@ -2,12 +2,13 @@
 
 A node that runs the VM serves the port as any published port. Each other node listens on it, and relays to the guest: over the
 mesh if the guest's node belongs to the same owner, and otherwise on a stream to that node. A port that is bound to an address,
-or is part of a large range, is relayed by the VM's own node too.
+or is part of a large range, is relayed by the VM's own node too, whose kernel serves it while the process is down.
 """
 
 from __future__ import annotations
 
 import socket
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -24,6 +25,7 @@ from formation.core.model.workload.host.relayed_ports import IN_USE, NOT_ROUTING
 from formation.core.spec import PortMap
 from formation.net.config.firewall import Grant
 from formation.net.config.home_ports import HomePort
+from formation.net.config.port_rules import StandbyPort
 from formation.net.config.ports import routed_conflict
 from formation.net.config.visitor_rules import Visits
 from formation.net.config.visitors import UNKNOWN_VISITOR, is_outside, visitor_of
@@ -198,6 +200,21 @@ class RoutedPorts:
         """See `PortForwarder`."""
         if (vm := self.state.view.vm(vm_id)) and (why := routed_conflict(self.port_owners(), vm.owner, ports)):
             raise HostError(why, hint=f"publish another port, or move the VM: formation vm migrate {vm.spec.name}")
+
+    def standby_ports(self) -> Mapping[str, tuple[StandbyPort, ...]]:
+        """See `PortForwarder`. They do not depend on the listeners, so the kernel has them before and after those."""
+        self._update_table()
+        found: dict[str, list[StandbyPort]] = defaultdict(list)
+        relayed = [port for ports in self._routed.values() for port in ports.values() if not port.is_leased]
+        reserved = self.net.reserved_ports() if relayed else ()
+        unanswered = {each[:3] for each in self._visits.masked if not each.shows_private}
+        for port in relayed:
+            if port.is_detected or ":" in port.address or self._why_not_wanted(port, reserved):
+                continue
+            here = (each.identity for each in port.machines(self.names) if each.node_id == self.node_id)
+            if (vm_id := min(here, default="")) and (vm_id, port.key[0], port.port.guest_port) not in unanswered:
+                found[vm_id].append(StandbyPort(IPv4Address(port.address or self.net.listening.bound), port.port))
+        return {vm_id: tuple(ports) for vm_id, ports in found.items()}
 
     def adjust(self) -> None:
         """See `PortForwarder`."""

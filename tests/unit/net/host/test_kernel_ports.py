@@ -28,7 +28,7 @@ from formation.net.config.acl import Networks
 from formation.net.config.egress import EgressTarget, HostNetwork, permitted_rules
 from formation.net.config.firewall import tap_of
 from formation.net.config.ipam import node_prefix, vm_prefix
-from formation.net.config.port_rules import LOCAL_CLIENT_IPV4, LOCAL_CLIENT_IPV6, Guest, Publication
+from formation.net.config.port_rules import LOCAL_CLIENT_IPV4, LOCAL_CLIENT_IPV6, Guest, Publication, StandbyPort
 from formation.net.linux.namespace import make_namespace, open_socket, remove_namespace
 from tests.unit.net.ends import End, address
 from tests.unit.net.guests import add_address, family_of, guest, pings, run
@@ -251,6 +251,23 @@ def connects(origin: Path, target: str, port: int, *, source: str = "", source_p
     with bound(origin, socket.SOCK_STREAM, source or any_address(target), source_port) as client:
         client.settimeout(SILENCE_S)
         return client.connect_ex((target, port)) == 0
+
+
+@pytest.mark.parametrize("host", [HOST4, "0.0.0.0"])
+@pytest.mark.parametrize("others", [(), (guest_of("b", PortMap(81, "tcp", 8081)),)], ids=["alone", "beside a published port"])
+async def test_a_standby_port_is_served_only_while_no_process_has_it(lab: Lab, host: str, others: tuple[Guest, ...]) -> None:
+    standby = tuple(StandbyPort(IPv4Address(host), port) for port in (TCP, UDP))
+    assert lab.publish(replace(EVERYWHERE, guests=(replace(guest_of("a"), standby=standby), *others))) == ""
+    with bound(lab.client, socket.SOCK_DGRAM, LAN_CLIENT) as client:
+        assert (tcp_peer(lab, lab.client, HOST4), udp_peer(lab, client, HOST4, size=1400)) == (CLIENT4, LAN_CLIENT)
+        with listener(lab.guests["a"], "0.0.0.0", TCP.guest_port):
+            assert connects(lab.host, "127.0.0.1", TCP.host_port) == (host != HOST4)
+        with listener(lab.host, host, TCP.host_port) as tcp, bound(lab.host, socket.SOCK_DGRAM, host, UDP.host_port) as udp:
+            assert connects(lab.client, HOST4, TCP.host_port)
+            tcp.accept()[0].close()
+            client.sendto(b"?", (HOST4, UDP.host_port))
+            assert udp.recv(1) == b"?"
+        assert udp_peer(lab, client, HOST4) == LAN_CLIENT
 
 
 @pytest.mark.parametrize("firewall", ["", FIREWALL], ids=["open", "firewalled"])
