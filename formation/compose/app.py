@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from formation.compose.confinement import check_definition, check_project
+from formation.compose.confinement import check_definition, without_host_inputs
 from formation.compose.definition import AppDefinition, Confinement, Finding
 from formation.compose.history import History
 from formation.compose.load.discovery import find_sources
@@ -65,10 +65,9 @@ def load_app(
         # A misspelt key is often the cause of the loader's error.
         findings = Findings()
         check_keys(exc.model, {}, findings)
-        errors = sorted((*exc.findings, *findings.errors), key=lambda error: (error.location.path, error.location.line))
-        raise ComposeError(errors, warnings=exc.warnings) from None
+        raise ComposeError(_by_line([*exc.findings, *findings.errors]), warnings=exc.warnings) from None
     if confinement is not None:
-        check_project(project)
+        _check_inputs(project)
     env_files = [directory / path for path in env_files]
     is_named_by_file = not (name or project.has_default_name or _is_named_by_caller(project, env_files))
     selected_files, usual_name = _selected_files(project, env_files), _name_in(project.directory)
@@ -100,6 +99,21 @@ def load_app(
             raise
         return _mapped_for_host_instead(mapped, exc)
     return _with_vm_limitations(app)
+
+
+def _check_inputs(project: Project) -> None:
+    """Raise `ComposeError` if a confined project reads or builds on the host. It then has the project's other errors too."""
+    rest, errors = without_host_inputs(project)
+    if errors:
+        try:
+            map_project(rest, History())
+        except ComposeError as exc:
+            errors += exc.findings
+        raise ComposeError(_by_line(errors))
+
+
+def _by_line(errors: Sequence[Finding]) -> list[Finding]:
+    return sorted(errors, key=lambda error: (error.location.path, error.location.line))
 
 
 def mapped_for(app: AppDefinition, *, is_on_host: bool) -> AppDefinition:

@@ -213,11 +213,13 @@ class Confinement:
     root: Path | None
     is_recording: bool = False
     """Whether each path is granted at its first use."""
+    placeholders: frozenset[str] = frozenset()
+    """The resolved paths that became volumes because they did not exist. Whatever is there by now is never granted."""
     _granted: set[str] = field(default_factory=set)
 
     def grant(self, *paths: Path) -> None:
         """Allow these paths, but nothing below them."""
-        self._granted.update(map(os.path.realpath, paths))
+        self._granted.update({*map(os.path.realpath, paths)} - self.placeholders)
 
     def allows(self, path: Path) -> bool:
         """Whether the project may use a path."""

@@ -146,9 +146,9 @@ class Project:
     inactive_paths: tuple[Path, ...] = ()
     """Like `named_paths`, for the inactive services."""
 
-    def check_path(self, path: Path, location: Location) -> None:
-        """Raise `ComposeError` for a path that the project may not look at."""
-        Report(confinement=self.confinement).check_path(path, location)
+    def allows_path(self, path: Path, location: Location, report: Report) -> bool:
+        """Return whether the project may look at a path, and record an error if not."""
+        return Report(errors=report.errors, confinement=self.confinement).allows_path(path, location)
 
     def section(self, name: str) -> dict[str, Node]:
         """Return the entries of one of `SECTIONS`."""
@@ -193,13 +193,20 @@ class Report:
     _value_count: int = 0
     _text_size_bytes: int = 0
 
+    def allows_path(self, path: Path, location: Location) -> bool:
+        """Return whether the project may look at a path, and record an error if not."""
+        if self.confinement is None or self.confinement.allows(path):
+            return True
+        if self.confinement.root is None:
+            self.error(location, f"the app does not use {path} yet", GRANTED_HINT)
+        else:
+            self.error(location, f"{path} is outside the project", CONFINED_HINT)
+        return False
+
     def check_path(self, path: Path, location: Location) -> None:
         """Raise `ComposeError` for a path that the project may not look at."""
-        if self.confinement is None or self.confinement.allows(path):
-            return
-        if self.confinement.root is None:
-            raise self.fatal(location, f"the app does not use {path} yet", GRANTED_HINT)
-        raise self.fatal(location, f"{path} is outside the project", CONFINED_HINT)
+        if not self.allows_path(path, location):
+            self.raise_errors()
 
     def note_read(self, path: Path, text: str) -> None:
         """Keep a file as it is stored, with its line ends and encoding. A pipe cannot be read again."""

@@ -83,7 +83,8 @@ def read_files(service: Node, variables: Mapping[str, str], report: Report) -> N
         found: dict[str, Node] = {}
         for item in _elements(service, key):
             path = Path(item.value_at("path", default=""))
-            report.check_path(path, item.location)
+            if not report.allows_path(path, item.location):
+                continue
             if item.value_at("required", default=True) or os.path.exists(path):
                 earlier = {name: each.value for name, each in found.items()}
                 is_raw = item.value_at("format") == "raw"

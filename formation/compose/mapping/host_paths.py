@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from pathlib import Path
 
+from formation.compose.definition import Confinement
 from formation.compose.load.model import Node, Project
 from formation.core.errors import UsageError
 from formation.core.files.user_file import open_user_file
@@ -183,6 +184,13 @@ def content_of(path: Path) -> Content:
         return Content.ABSENT
     except (OSError, ValueError):
         return Content.UNREADABLE
+
+
+def is_placeholder(path: Path, confinement: Confinement | None) -> bool:
+    """Whether a project may mount a path outside its confinement, because it gets only an empty volume for it."""
+    if confinement is None or confinement.allows(path):
+        return False
+    return os.path.realpath(path) in confinement.placeholders or content_of(path) is Content.ABSENT
 
 
 def is_data_file(path: Path, target: str) -> bool:

@@ -3,6 +3,7 @@
 import pytest
 
 from formation.compose.app import load_app
+from formation.compose.definition import Confinement
 from formation.compose.load.model import ComposeError
 
 CANARY = "canarycanary"
@@ -21,7 +22,7 @@ ESCAPES = {
     "a mounted file": f"{WEB}    volumes: ['OUT/secret:/secret:ro']\n",
     "a mounted directory": f"{WEB}    volumes: ['OUT:/out']\n",
     "a read-only directory": f"{WEB}    volumes: ['OUT:/out:ro']\n",
-    "a directory that does not exist": f"{WEB}    volumes: ['OUT/new:/out']\n",
+    "a host folder that does not exist": f"{WEB}    volumes: ['OUT/new:/out']\n    x-formation: {{mounts: {{/out: host}}}}\n",
     "a copy": f"{WEB}    volumes: ['OUT:/out']\n    x-formation: {{mounts: {{/out: copy}}}}\n",
     "data": f"{WEB}    volumes: ['OUT:/out']\n    x-formation: {{mounts: {{/out: data}}}}\n",
     "a host folder": f"{WEB}    volumes: ['OUT:/out']\n    x-formation: {{mounts: {{/out: host}}}}\n",
@@ -80,11 +81,40 @@ def test_what_home_servers_usually_write_is_accepted(project):
     assert load(project, text).services == load(project, text, is_confined=False).services
 
 
-@pytest.mark.parametrize("text", ESCAPES.values(), ids=ESCAPES)
-def test_the_error_does_not_reveal_what_exists_outside(project, text):
+@pytest.mark.parametrize("name", [name for name, text in ESCAPES.items() if "volumes" not in text])
+def test_only_a_mount_reveals_whether_something_exists_outside(project, name):
+    text = ESCAPES[name]
+
     def error_for(name):
         with pytest.raises(ComposeError) as refused:
             load(project, text.replace("OUT", str(project.with_name(name))))
         return refused.value.message.replace(f"/{name}", "")
 
     assert error_for("outside") == error_for("missing")
+
+
+def test_a_path_that_does_not_exist_becomes_a_volume_as_without_confinement(project):
+    bound = "volumes:\n  v: {driver_opts: {type: none, o: bind, device: /path/to/bound}}\n"
+    text = f"{WEB}    volumes: ['/path/to/config:/config', '/path/to/music:/music:ro', 'v:/bound']\n{bound}"
+    confined, free = load(project, text), load(project, text, is_confined=False)
+    assert (confined.services, confined.volumes, len(confined.volumes)) == (free.services, free.volumes, 3)
+
+
+def test_what_appears_at_such_a_path_later_is_never_granted(project):
+    outside = project.with_name("outside")
+    confinement = Confinement(root=project, placeholders=frozenset({str(outside)}), is_recording=True)
+    (project / "compose.yaml").write_text(text := f"{WEB}    volumes: ['{outside}:/out']\n")
+    assert load_app(directory=project, environ={}, confinement=confinement).services[0].folders == ()
+    for action in ("host", "copy"):
+        (project / "compose.yaml").write_text(f"{text}    x-formation: {{mounts: {{/out: {action}}}}}\n")
+        with pytest.raises(ComposeError):
+            load_app(directory=project, environ={}, confinement=confinement)
+
+
+def test_all_errors_are_reported_at_once(project):
+    outside = project.with_name("outside")
+    lines = ["build: .", "volumes:", f"  - {outside}:/out", f"  - {outside}/secret:/key", "secrets: [key]", "prots: [80]"]
+    text = WEB + "".join(f"    {line}\n" for line in lines) + f"secrets:\n  key: {{file: {outside}/secret}}\n"
+    with pytest.raises(ComposeError) as refused:
+        load(project, text)
+    assert [each.location.line for each in refused.value.findings] == [4, 6, 7, 9, 11]

@@ -9,7 +9,7 @@ from pathlib import Path
 from formation.compose import names
 from formation.compose.history import History
 from formation.compose.load.model import Node
-from formation.compose.mapping.host_paths import Content, content_of, resolved
+from formation.compose.mapping.host_paths import Content, content_of, is_placeholder, resolved
 from formation.compose.mapping.key_check import EXTENSION
 from formation.compose.mapping.storage.mount import Mount
 
@@ -30,7 +30,8 @@ def as_bind_mount(mount: Mount, history: History) -> Mount:
         return mount
     directory, written = draft.project.directory, str(device.value)
     path = Path(os.path.normpath(directory / written / mount.node.value_at("volume", "subpath", default="")))
-    draft.project.check_path(path, device.location)
+    if is_placeholder(path, draft.project.confinement) or not draft.project.allows_path(path, device.location, draft.findings):
+        return mount
     if not mount.action and all(resolved(directory / each.source) != resolved(path) for each in history.bind_mounts):
         # Docker fills an empty directory from the image, which only a volume does here. That volume then has the data.
         has_volume = names.volume_name(volume.value_at("name") or f"{draft.app}_{key}") in history.volumes

@@ -10,7 +10,7 @@ from formation.compose.history import History
 from formation.compose.load.model import Node, Project
 from formation.compose.mapping.draft import Draft
 from formation.compose.mapping.extension import VOLUME_OPTIONS, read_options
-from formation.compose.mapping.host_paths import Content, content_of, host_path
+from formation.compose.mapping.host_paths import Content, content_of, host_path, is_placeholder
 from formation.compose.mapping.key_check import EXTENSION, Findings
 from formation.compose.mapping.storage.bind_kinds import DATA_ACTIONS, Bind, BindKinds
 from formation.compose.mapping.storage.binds import Binds
@@ -55,15 +55,16 @@ class Storage:
             draft.fields["named_volumes"] = tuple(volume.name for volume in draft.fields.get("volumes", ()))
 
     def _read_bind(self, mount: Mount) -> Bind | None:
-        """Look at the source of a mount, unless it is one of the host's own files."""
+        """Look at the source of a mount, unless it is one of the host's own files, or the project may not use it."""
         node = _source_of(mount)
         assert node is not None
         source = host_path(node, self._project)
         if not mount.action and map_system_mount(self.uses, mount, source):
             return None
-        if source.is_unset or mount.action == "volume":
+        if source.is_unset or mount.action == "volume" or is_placeholder(source.path, self._project.confinement):
             return Bind(mount=mount, source=source, content=Content.ABSENT)
-        self._project.check_path(source.path, node.location)
+        if not self._project.allows_path(source.path, node.location, mount.draft.findings):
+            return None
         return Bind(mount=mount, source=source, content=content_of(source.path))
 
     def _map_other(self, mount: Mount) -> None:
