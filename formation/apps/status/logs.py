@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from operator import attrgetter
+from typing import Literal
 
 from formation.api.vms import ShownVm
 from formation.apps.backups.releases import services_of
@@ -42,6 +43,8 @@ _RESPONSE_TIMEOUT_S = 30.0
 _QUEUED_COUNT_MAX = 10_000
 # Lines that are read before those asked for, so that a resumed request does not take them for new.
 _EARLIER_COUNT = 1000
+
+_Tail = int | Literal["all"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,6 +74,7 @@ def app_logs(
     follow: bool = False,
     is_over: Callable[[Sequence[ShownVm]], bool] = lambda _: False,
     omitted: re.Pattern[str] | None = None,
+    search: Callable[[str], bool] | None = None,
 ) -> Iterator[LogLine]:
     """Return the log lines of an app, or of some of its services, oldest first. Closing the iterator ends its connections.
 
@@ -79,6 +83,7 @@ def app_logs(
       since: a time such as `10m` or `2026-01-31T12:00:00Z`.
       is_over: called with the VMs at each poll. While it is true, following ends as soon as no VM can log any more.
       omitted: lines that match it are left out, and do not count for `lines`.
+      search: the same for the texts that it rejects. All lines that the nodes keep are then read.
 
     Raises:
       NotFoundError: the account has no such app or service.
@@ -108,7 +113,7 @@ def app_logs(
     def poll() -> list[ShownVm]:
         return selected(app_vms(api, signer.account_id, app))
 
-    logs = _Interleaver(request, since, is_over, omitted)
+    logs = _Interleaver(request, since, is_over, omitted, search)
     return logs.run(selected(vms), lines, poll if follow else None)
 
 
@@ -144,7 +149,7 @@ class _Reader:
     def _state(self) -> object:
         return self.vm["phase"], self.vm["status"].get("since_ms"), self.vm["node"]
 
-    def start(self, take: Callable[[LogLine], None], *, tail: int, follow: bool) -> None:
+    def start(self, take: Callable[[LogLine], None], *, tail: _Tail, follow: bool) -> None:
         self._tracker, self.is_following = ConnectionTracker(), follow
         self._thread = threading.Thread(target=self._read, args=(take, tail, self._state), daemon=True)
         self._thread.start()
@@ -156,7 +161,7 @@ class _Reader:
     def stop(self) -> None:
         self._tracker.end()
 
-    def _read(self, take: Callable[[LogLine], None], tail: int, state: object) -> None:
+    def _read(self, take: Callable[[LogLine], None], tail: _Tail, state: object) -> None:
         CURRENT_TRACKER.set(self._tracker)
         since = self._cursor.resume() or self._since
         query = {"tail": str(tail), "timestamps": "1"}
@@ -210,6 +215,7 @@ class _Interleaver:
     since: str
     may_end: Callable[[Sequence[ShownVm]], bool] = lambda _: False
     omitted: re.Pattern[str] | None = None
+    search: Callable[[str], bool] | None = None
 
     def __post_init__(self) -> None:
         self._readers: dict[str, _Reader] = {}
@@ -220,7 +226,8 @@ class _Interleaver:
         try:
             self._update(vms)
             is_exact = poll is None and self.omitted is None
-            yield from self._history(lines, tail=lines if is_exact else min(lines + _EARLIER_COUNT, TAIL_COUNT_MAX))
+            count = lines if is_exact else min(lines + _EARLIER_COUNT, TAIL_COUNT_MAX)
+            yield from self._history(lines, tail="all" if self.search else count)
             if poll is not None:
                 yield from self._follow(poll)
         finally:
@@ -228,7 +235,7 @@ class _Interleaver:
             for reader in self._readers.values():
                 reader.stop()
 
-    def _history(self, lines: int, *, tail: int) -> Iterator[LogLine]:
+    def _history(self, lines: int, *, tail: _Tail) -> Iterator[LogLine]:
         readers = [reader for reader in self._readers.values() if reader.may_have_more]
         logs = [deque[LogLine](maxlen=lines) for _ in readers]
         notices: list[LogLine] = []
@@ -291,7 +298,12 @@ class _Interleaver:
                 reader.start(self._filtered(self._put), tail=reader.next_tail, follow=follow)
 
     def _filtered(self, take: Callable[[LogLine], None]) -> Callable[[LogLine], None]:
-        return lambda line: None if self.omitted and self.omitted.fullmatch(line.text) else take(line)
+        return lambda line: take(line) if self._is_wanted(line) else None
+
+    def _is_wanted(self, line: LogLine) -> bool:
+        if self.omitted and self.omitted.fullmatch(line.text):
+            return False
+        return line.is_notice or self.search is None or self.search(line.text)
 
     def _put(self, line: LogLine) -> None:
         while not self._is_over:

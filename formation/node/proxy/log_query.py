@@ -6,7 +6,7 @@ from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import UsageError
 from formation.node.http.event_query import parse_time_ms
 from formation.node.http.route import RouteRequest
-from formation.node.proxy.log_reader import LOG_TAIL_LINES_MAX
+from formation.node.proxy.log_reader import KEPT_LINES_MAX, LOG_TAIL_LINES_MAX
 
 # Keeps a count below 2**63.
 COUNT_DIGITS_MAX = 18
@@ -15,6 +15,8 @@ COUNT_DIGITS_MAX = 18
 def parse_tail(request: RouteRequest) -> int:
     """Return the `tail` parameter, or raise `UsageError` if it is invalid."""
     text = request.query.get("tail", "200")
+    if text == "all":
+        return KEPT_LINES_MAX
     tail = parse_count(text)
     if tail is None or tail > LOG_TAIL_LINES_MAX:
         raise UsageError(f"tail: {text[:20]!r} is not a line count from 0 to {LOG_TAIL_LINES_MAX}", hint="for example: -n 200")

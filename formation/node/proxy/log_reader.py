@@ -8,13 +8,15 @@ from functools import partial
 import trio
 
 from formation.node.queries.local import LocalNode
-from formation.vmm.guest.console import ConsoleStream
+from formation.vmm.guest.console import LOG_SEGMENT_SIZE_MAX_BYTES, ConsoleStream
 from formation.vmm.guest.streams import named_lines
 from formation.vmm.guest.timestamps import lines_since, timed_chunk
 from formation.vmm.service.guest_access import GuestAccess
 
 # Adding timestamps to this many lines takes about 30 ms.
 LOG_TAIL_LINES_MAX = 10_000
+# For `tail=all`. Each line has at least one byte.
+KEPT_LINES_MAX = 2 * LOG_SEGMENT_SIZE_MAX_BYTES
 CHUNK_SIZE_BYTES = 16 * 1024
 # How often a followed log checks whether its VM has woken. The lines that were written meanwhile come from the stored log.
 WAKE_POLL_INTERVAL_S = 0.5
@@ -90,7 +92,7 @@ class LogReader:
     async def _read_stored(self, line_count: int) -> None:
         if self._since_ms or self._is_timed:
             timed = await self._guests.read_log(self._vm_id, line_count, is_timed=True, names_streams=self._names_streams)
-            self._stored = lines_since(timed, self._since_ms, is_timed=self._is_timed)
+            self._stored = lines_since(timed, self._since_ms, is_timed=self._is_timed) if self._since_ms else timed
         else:
             self._stored = await self._guests.read_log(self._vm_id, line_count)
 

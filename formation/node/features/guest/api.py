@@ -48,7 +48,7 @@ class GuestApi:
         )
 
     async def get_logs(self, request: RouteRequest) -> RouteResponse:
-        """Get a guest's console log.
+        """Get a guest's console log. `tail` is a number of lines, or `all`.
 
         Raises:
           ConflictError: the VM is not placed yet.

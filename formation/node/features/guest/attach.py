@@ -45,7 +45,7 @@ from formation.node.checks.containers import may_operate_app_vm
 from formation.node.checks.restriction import check_relay
 from formation.node.features.guest.guest_exec import TEXT_LENGTH_MAX, fault, relay, serve_session
 from formation.node.http.route import CLIENT_VERSION_HINT
-from formation.node.proxy.log_reader import CHUNK_SIZE_BYTES, LOG_TAIL_LINES_MAX, LogReader, close_console
+from formation.node.proxy.log_reader import CHUNK_SIZE_BYTES, KEPT_LINES_MAX, LogReader, close_console
 from formation.node.proxy.permit import (
     OWNER_HINT,
     check_placed_here,
@@ -318,7 +318,7 @@ class Attach:
                     names_streams=request.kind == "streams",
                 )
                 stack.push_async_callback(reader.aclose)
-                await reader.open(min(request.tail_lines, LOG_TAIL_LINES_MAX))
+                await reader.open(min(request.tail_lines, KEPT_LINES_MAX))
                 yield reader.chunks()
                 return
             await stack.enter_async_context(self._awake(vm))
