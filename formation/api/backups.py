@@ -142,6 +142,8 @@ class ShownTarget(BackupProgress):
     """By app, the times of the backups that are known to be damaged."""
     verified_ms: NotRequired[int]
     """All of its packs and records have been written or read since then; 0: not known."""
+    inspected_ms: NotRequired[dict[str, int]]
+    """By app, when its backups were last pruned or otherwise looked at."""
     verify_limit_bytes: NotRequired[int | None]
     """How much scheduled verification may download in a month; null: any amount."""
     folders_size_bytes: NotRequired[int]

@@ -75,7 +75,19 @@ Change = Literal[
     "restore",
     "deploy",
     "recover",
+    "notify",
+    "target",
 ]
+
+
+class TargetForm(TypedDict):
+    """A new backup target with its credentials."""
+
+    name: str
+    location: str
+    key_id: NotRequired[str]
+    secret: NotRequired[str]
+    """S3's secret key, an SFTP password, or a private SSH key."""
 
 
 class Action(TypedDict):
@@ -83,7 +95,7 @@ class Action(TypedDict):
 
     kind: Change
     app: str
-    """Empty for `recover`, which concerns all apps."""
+    """Empty for `recover`, `notify` and `target`, which concern all apps."""
     service: NotRequired[str]
     release: NotRequired[int]
     at: NotRequired[str]
@@ -92,25 +104,46 @@ class Action(TypedDict):
     variables: NotRequired[str]
     version: NotRequired[str]
     """Identifies the Compose file from which an edit has started."""
+    kept_variables: NotRequired[dict[str, str | None]]
+    """The stored variables that stay, each with its new value or null. By default, all stay."""
+    folders: NotRequired[Literal["missing", "overwrite", "keep"]]
+    deletes_data: NotRequired[bool]
+    url: NotRequired[str]
+    """That of a new destination for notifications."""
+    new_target: NotRequired[TargetForm]
+
+
+class Beginning(TypedDict):
+    """What a worker needs to finish an action after a restart of the node. It is stored, so it has no secret."""
+
+    action: Action
+    subject: str
+    """The app that it changes or makes."""
+    before: str
+    """Identifies the last change or update of that app before the action."""
+    begun_ms: int
 
 
 class Reading(TypedDict):
     """Work that changes nothing."""
 
-    kind: Literal["identify", "permit", "watch"]
+    kind: Literal["identify", "permit", "watch", "search", "settings"]
     subject: str
-    """The VM of a permit, or the app to watch."""
+    """The VM of a permit, or the app to watch or to search."""
     shows_files: NotRequired[bool]
+    search: NotRequired[str]
 
 
 class Assignment(TypedDict):
-    """The first line of a worker's input. Each other one is the answer to a question or to a handover."""
+    """The first line of a worker's input. Each other one answers a message, or cancels the action."""
 
     socket: str
     key: KeyPlace
     action: NotRequired[Action]
     confirmed: NotRequired[list[str]]
     """For a recovery that goes on after the node's restart, the lines of its handover."""
+    resumed: NotRequired[Beginning]
+    """For another action that goes on after a restart."""
     reading: NotRequired[Reading]
 
 
@@ -162,5 +195,7 @@ class Message(TypedDict, total=False):
     question: Question
     handover: list[str]
     """A recovery is about to restart the node, and its owner has confirmed these lines."""
+    beginning: Beginning
+    """The action is about to change something, and waits until the node has stored this."""
     result: Result
     error: Failure

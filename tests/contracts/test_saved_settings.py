@@ -44,6 +44,7 @@ FILES = {
         "net/service.py",
         "node/features/backups/folder_tasks.py",
         "node/features/dashboard/handover.py",
+        "node/features/dashboard/task_file.py",
         "pack/kernel/store.py",
         "vmm/copies/key_files.py",
         "vmm/copies/runner/bases.py",

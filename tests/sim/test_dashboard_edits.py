@@ -3,22 +3,28 @@
 import json
 import shutil
 import socket
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 from formation.apps.deploy.data import renaming
 from formation.apps.deploy.data.renaming import origin_of
+from formation.apps.engine.records import list_workflows
 from formation.apps.project.storage import present_project
+from formation.backup.target.history import NEWEST_COUNT
 from formation.cli.dashboard.actions import Actions
 from formation.cli.dashboard.pasted import stored_compose, version_of
 from formation.cli.dashboard.project_place import find_place
-from formation.core.errors import ConflictError, FormationError, UsageError
-from tests.sim.test_app_backups import DB, play
+from formation.cli.dashboard.resumption import resume
+from formation.cli.dashboard.watch import Watch
+from formation.core.errors import ConflictError, DeniedError, FormationError, UnavailableError, UsageError
+from tests.sim.test_app_backups import APP, DB, play
 
 pytestmark = pytest.mark.slow
 
-CONFIRMING = SimpleNamespace(report=lambda _: None, warn=lambda _: None, confirm=lambda *_, **__: None)
+CONFIRMING = SimpleNamespace(report=lambda _: None, warn=lambda _: None, confirm=lambda *_, **__: None, begin=lambda _: None)
 WEB = {"image": DB["image"], "environment": DB["environment"] | {"SERVICE": "db", "COLOUR": "${COLOUR}"}}
 
 
@@ -73,7 +79,7 @@ def test_an_edit_changes_the_project_itself_so_that_up_keeps_it(tmp_path, monkey
         before, text = project.files(), project.text(hostname="notes")
         assert (await project.shown()).strip() == project.text()
         assert await project.edit(text, "COLOUR=blue") == "wiki is up: release 2."
-        assert project.files() == before | {project.file.name: text.encode(), ".env": b"COLOUR=red\nCOLOUR=blue\n"}
+        assert project.files() == before | {project.file.name: text.encode(), ".env": b"COLOUR=blue\n"}
         assert project.file.stat().st_mode & 0o777 == 0o664
         assert (tmp_path / "formation-apps/wiki/docker-compose.yml.previous").read_bytes() == before[project.file.name]
         assert not await project.up()
@@ -81,7 +87,7 @@ def test_an_edit_changes_the_project_itself_so_that_up_keeps_it(tmp_path, monkey
         shutil.rmtree(project.file.parent)
         assert await project.shown() == text
         assert await project.edit(project.text()) == "wiki is up: release 3."
-        assert (project.files()[".env"], await project.up()) == (b"COLOUR=red\nCOLOUR=blue\n", False)
+        assert (project.files()[".env"], await project.up()) == (b"COLOUR=blue\n", False)
 
     with_project(story, tmp_path, monkeypatch)
 
@@ -118,8 +124,111 @@ def test_an_app_from_another_machine_is_edited_from_its_kept_files(tmp_path, mon
                 with pytest.raises(UsageError, match="is outside the project"):
                     await project.edit(project.text(env_file=str(tmp_path / "shared.env")))
             assert project.files() == before
-            assert (tmp_path / "formation-apps/wiki/wiki/.env").read_bytes() == before[".env"] + b"COLOUR=pink\n"
+            assert (tmp_path / "formation-apps/wiki/wiki/.env").read_bytes() == b"COLOUR=pink\n"
             (project.file.parent / ".env").write_text(f"COLOUR={colour}\n")
             assert await project.up()
 
     with_project(story, tmp_path, monkeypatch)
+
+
+def test_a_path_that_did_not_exist_gives_nothing_once_it_does(tmp_path, monkeypatch):
+    async def story(project):
+        later = tmp_path / "later"
+        text = project.text(volumes=[f"{later}:/later"])
+        assert await project.edit(text) == "wiki is up: release 2."
+        later.mkdir()
+        (later / "key").write_text("secret")
+        with pytest.raises(DeniedError, match="a browser cannot grant"):
+            await project.edit(text)
+        with pytest.raises(UsageError, match=r"does not use .*later yet"):
+            await project.edit(project.text(volumes=[f"{later}:/later"], **{"x-formation": {"mounts": {"/later": "host"}}}))
+
+    with_project(story, tmp_path, monkeypatch)
+
+
+class LostError(OSError):
+    """Ends a worker as the end of its node does: nothing is withdrawn."""
+
+
+@pytest.mark.parametrize("outcome", ["up", "failed", "not begun"])
+def test_another_worker_finds_the_result_of_a_deployment(tmp_path, monkeypatch, outcome):
+    async def story(project):
+        beginnings = []
+
+        def begin(beginning):
+            beginnings.append(beginning)
+            if outcome == "not begun":
+                raise LostError
+
+        def report(_):
+            if any(
+                each.is_active for each in list_workflows(clouds[0].api, clouds[0].signer.account_id) if each.kind == "release"
+            ):
+                raise LostError
+
+        def first_worker(cloud):
+            clouds.append(cloud)
+            with pytest.raises(LostError):
+                Actions(cloud, SimpleNamespace(**vars(CONFIRMING) | {"begin": begin, "report": report}), action).run()
+
+        clouds, defect = [], {"DEFECT": "exits"} if outcome == "failed" else {}
+        text = project.text(hostname="new", environment=WEB["environment"] | defect)
+        action = {"kind": "deploy", "app": "wiki", "compose": text, "version": version_of(await project.shown())}
+        await project.do(first_worker)
+        second_worker = partial(project.do, lambda cloud: resume(cloud, CONFIRMING, beginnings[0]))
+        if outcome == "up":
+            assert await second_worker() == {"text": "wiki is up: release 2."}
+            return
+        with pytest.raises(FormationError) as failure:
+            await second_worker()
+        assert isinstance(failure.value, UnavailableError) == (outcome == "not begun"), failure.value
+
+    with_project(story, tmp_path, monkeypatch)
+
+
+def test_a_removal_asks_and_deletes_data_only_on_request(tmp_path, monkeypatch):
+    async def story(project):
+        questions = []
+        channel = SimpleNamespace(
+            **vars(CONFIRMING) | {"confirm": lambda title, **more: questions.append((title, more.get("cautions")))}
+        )
+
+        def act(cloud, kind, **more):
+            Actions(cloud, channel, {"kind": kind, "app": "wiki", **more}).run()
+            return len(cloud.apps.list()), len(cloud.volumes.list())
+
+        await project.edit(project.text(volumes=["./data:/files"]))
+        _, volume_count = await project.do(lambda cloud: act(cloud, "stop"))
+        assert await project.do(lambda cloud: act(cloud, "remove")) == (1, volume_count)
+        assert await project.do(lambda cloud: act(cloud, "remove", deletes_data=True)) == (0, 0)
+        assert [title.partition("?")[0] for title, _ in questions] == ["Stop wiki", "Remove wiki", "Remove wiki"]
+        assert "Its data stays in" in questions[1][0]
+        assert (questions[1][1], "./data" in questions[2][1][0]) == ([], True)
+
+    with_project(story, tmp_path, monkeypatch)
+
+
+def test_an_open_page_follows_prunings_and_the_clusters_points(tmp_path):
+    async def story(_world, _user, do):
+        watch = Watch(None, None, APP, shows_files=False)
+
+        def listed(cloud):
+            watch._cloud = cloud
+            assert {(row["at"], row["source"]) for row in watch._backups()["rows"]} == {
+                (row["at"], row["source"]) for row in cloud.apps.list_backups(APP)
+            }
+            return len(watch._backups()["rows"])
+
+        count = await do(listed)
+        await do(lambda cloud: cloud.apps.backup(APP))
+        assert await do(listed) > count
+        await do(lambda cloud: cloud.backups.targets.add("usb", str(tmp_path)))
+        for _ in range(NEWEST_COUNT + 1):
+            await trio.sleep(2)
+            await do(lambda cloud: cloud.apps.backup(APP))
+        count = await do(listed)
+        await do(lambda cloud: cloud.backups.targets.add("usb", str(tmp_path), hourly=0, daily=0, monthly=0))
+        await do(lambda cloud: cloud.backups.targets.prune("usb"))
+        assert await do(listed) < count
+
+    play(story)

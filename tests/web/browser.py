@@ -80,6 +80,23 @@ class Browser:
         self._ask("/window", {"handle": handle})
         self.open(url)
 
+    def handle(self) -> str:
+        """Identify the present window."""
+        return self._client.get(self._path + "/window").json()["value"]
+
+    def open_window(self, url: str) -> str:
+        """Go on in a further window, and return its handle."""
+        self.switch_to(handle := self._ask("/window/new", {"type": "window"})["handle"])
+        self.open(url)
+        return handle
+
+    def switch_to(self, handle: str) -> None:
+        self._ask("/window", {"handle": handle})
+
+    def close_window(self, handle: str) -> None:
+        self.switch_to(handle)
+        self._client.delete(self._path + "/window")
+
     def resize(self, width: int, height: int) -> None:
         command = {"cmd": "Emulation.setDeviceMetricsOverride", "params": {}}
         command["params"] = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}

@@ -10,6 +10,7 @@ const { EventReader } = await import(`${web}/wire.js`);
 const { SampleReader, parseSample, useBetween } = await import(`${web}/use.js`);
 const { runsOf } = await import(`${web}/graph.js`);
 const { withCommands } = await import(`${web}/home.js`);
+const { shownLines } = await import(`${web}/app_log.js`);
 const { isWebUrl } = await import(`${web}/dom.js`);
 const { arrange } = await import(`${web}/topology.js`);
 
@@ -139,4 +140,11 @@ test("the commands in a hint are marked", () => {
   const commands = (hint) => withCommands(hint).flatMap((part) => part.children ?? []);
   assert.deepEqual(commands("see formation vm show a; formation logs a"), ["formation vm show a", "formation logs a"]);
   assert.deepEqual(commands("for information run formation doctor on b"), ["formation doctor"]);
+});
+
+test("a loud service hides no other", () => {
+  const lines = [{ service: "db", text: "FATAL" }, ...Array.from({ length: 9000 }, (_, text) => ({ service: "web", text }))];
+  const shown = shownLines(lines, "");
+  assert.deepEqual([shown[0].text, shown.at(-1).text, shown.length], ["FATAL", 8999, 501]);
+  assert.deepEqual(shownLines(lines, "db"), [lines[0]]);
 });

@@ -56,11 +56,12 @@ async def test_the_page_shows_the_cluster_and_never_executes_untrusted_text(tmp_
         vm_id, guest = await make_scene(nodes)
         dashboard = nodes[0].dashboard
         dashboard.listen_with(partial(listen_for_browsers, nursery))
+        await nursery.start(dashboard.feeds.run)
         client = Client(nodes.api())
         leave = json.dumps({"permits": {}, "consoles": {vm_id: nodes.permit(vm_id, verb=EXEC_VERB)}}).encode()
         typing_url = (await client.post("/v1/dashboard", leave)).json()["url"]
         await trio.to_thread.run_sync(type_in_page, typing_url, vm_id, guest)
-        url = (await client.post("/v1/dashboard")).json()["url"]
+        url = (await client.post("/v1/dashboard", json.dumps({"permits": {vm_id: nodes.permit(vm_id)}}).encode())).json()["url"]
         await trio.to_thread.run_sync(check_page, url, vm_id)
         nursery.cancel_scope.cancel()
 

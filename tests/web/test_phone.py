@@ -101,8 +101,8 @@ def deploy(formation, window):
     choose(window, "Deploy an app")
     fill(window, "app", "notes")
     fill(window, "variables", "TITLE=Shopping")
-    fill(window, "compose", COMPOSE.replace("./data", "/srv/notes"))
-    act(window, "Show the plan", expected="/srv/notes is outside the project")
+    fill(window, "compose", COMPOSE.replace("./data", "/srv"))
+    act(window, "Show the plan", expected="/srv is outside the project")
     look(window, "form")
     fill(window, "compose", COMPOSE)
     act(window, "Show the plan", confirm="Deploy", expected="notes is up: release 1")
@@ -141,6 +141,7 @@ def test_a_phone_deploys_an_app_hears_that_it_broke_and_restores_it(home, webhoo
         window.wait("document.activeElement.id === 'log'")
         window.press(*"/PARSE")
         see(window, "#log", f"cannot parse the note {HOSTILE}")
+        see(window, "#log", "in all that is kept")
         window.wait("![...document.querySelectorAll('#log .log p')].some((line) => !line.innerText.includes('parse'))")
         assert window.run("return [document.title, document.querySelector('main img, main script')]") == ["Formation", None]
         look(window, "broken-app")
@@ -174,7 +175,7 @@ def test_a_phone_stops_edits_updates_and_rolls_back_an_app(home):
     formation, hub = home
     with browser(wait_s=PATIENCE_S) as window:
         url = deploy(formation, window)
-        act(window, "Stop", expected="Stopped")
+        act(window, "Stop", confirm="Stop", expected="Stopped")
         assert formation.json("app", "show", "notes")["state"] == "stopped"
         act(window, "Start", expected="Started")
         act(window, "Restart cache", expected="Restarted cache.")
@@ -194,7 +195,7 @@ def test_a_phone_stops_edits_updates_and_rolls_back_an_app(home):
         see(window, "summary", "compose.yaml")
         choose(window, "Edit")
         see(window, "h1", "Edit notes")
-        fill(window, "variables", "TITLE=Chores")
+        fill(window, "New value of TITLE", "Chores")
         act(window, "Show the plan", confirm="Deploy", expected="notes is up: release 2")
         assert page_of(url) == "one Chores\nmilk\neggs\n"
         act(window, "Roll back to release 1", confirm="Roll back", expected="notes is up: release 3")

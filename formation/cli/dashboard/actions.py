@@ -6,12 +6,16 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from formation.api.dashboard import Action, Link, Result
+from formation.api.dashboard import Action, Beginning, Link, Result
 from formation.apps.backups.listing import ListedBackup
 from formation.apps.clones.record import describe_expiry
 from formation.apps.deploy.proposal import AppPlan
+from formation.apps.deploy.removal import Removal, prepare_removal, remove
 from formation.apps.engine.progress import AppProgress
+from formation.apps.engine.records import get_workflow
 from formation.apps.engine.session import AppSession
+from formation.apps.planning.origins import describe_loss
+from formation.apps.planning.targets import deletable_volumes
 from formation.apps.project.storage import present_project
 from formation.apps.updates.control import OTHER_DATA
 from formation.apps.updates.status import UpdateStatus
@@ -26,16 +30,20 @@ from formation.compose.names import app_label
 from formation.core.app import is_clone
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, UnavailableError
 from formation.core.model.workload.update_policy import UpdatePolicy
+from formation.core.model.workload.workflow import change_name
+from formation.core.own_names import own_volumes
 from formation.core.units import format_duration, format_size
 
 
 class Actions:
     """One action on one app."""
 
-    def __init__(self, cloud: Cloud, channel: Channel, action: Action) -> None:
+    def __init__(self, cloud: Cloud, channel: Channel, action: Action, *, resumed: Beginning | None = None) -> None:
         self._cloud, self._apps, self._channel = cloud, cloud.apps, channel
         self._action, self._name = action, action["app"]
         self._services = [service] if (service := action.get("service")) else []
+        self._resumed = resumed
+        """The action is repeated after a restart of the node, and its owner has confirmed it already."""
 
     def run(self) -> Result:
         """Carry it out."""
@@ -57,19 +65,47 @@ class Actions:
             self._apps.get(self._name)
         return handlers[kind]()
 
+    def is_deployed(self) -> bool:
+        """Whether the app runs as its saved files say."""
+        record = self._apps.get(self._name)
+        place = find_place(record, present_project(self._session(), record))
+        return place is not None and not self._apps.plan(place.load(place.confinement())).unconfirmed().has_changes
+
+    def _begin(self, subject: str = "", *, before: str | None = None) -> None:
+        """Call this before the first change. By default, `before` is the id of the app's last workflow."""
+        if self._resumed is not None:
+            return
+        subject = subject or self._name
+        if before is None:
+            workflow = get_workflow(self._cloud.api, self._cloud.signer.account_id, change_name(subject))
+            before = workflow.workflow_id if workflow else ""
+        action = Action(kind=self._action["kind"], app=self._name, target=self._action.get("target", ""))
+        action["service"] = self._action.get("service", "")
+        self._channel.begin(Beginning(action=action, subject=subject, before=before, begun_ms=now_ms()))
+
+    def _session(self) -> AppSession:
+        return AppSession(self._cloud.api, lambda: self._cloud.signer, self._name)
+
     def _restart(self) -> Result:
+        self._begin()
         restarted = self._apps.restart(self._name, self._services, on_progress=self._channel.report)
         return {"text": f"Restarted {', '.join(restarted)}." if restarted else "There is nothing to restart."}
 
     def _stop(self) -> Result:
+        if self._resumed is None:
+            title = f"Stop {' of '.join((*self._services, self._name))}? It stays stopped until you start it."
+            self._channel.confirm(title, verb="Stop")
+        self._begin()
         stopped = self._apps.stop(self._name, self._services, on_progress=self._channel.report)
-        return {"text": f"Stopped {', '.join(stopped)}." if stopped else "Nothing was running."}
+        return {"text": f"Stopped {', '.join(stopped)}." if stopped else "Nothing is running."}
 
     def _start(self) -> Result:
+        self._begin()
         started = self._apps.start(self._name, self._services, on_progress=self._channel.report)
         return {"text": f"Started {', '.join(started)}." if started else "There is nothing to start."}
 
     def _back_up(self) -> Result:
+        self._begin()
         self._channel.report(AppProgress("waiting", "", f"the backup of {self._name}"))
         rows = self._apps.backup(self._name)
         warnings: list[str] = []
@@ -84,6 +120,7 @@ class Actions:
         return {"text": f"{self._name} is backed up to {places}."}
 
     def _drill(self) -> Result:
+        self._begin()
         target = self._action.get("target", "")
         rows = self._apps.drill(target, [self._name], on_progress=self._channel.report)
         if not rows:
@@ -94,6 +131,7 @@ class Actions:
         return {"text": f"{self._name} starts from its backup at {target}{without}."}
 
     def _check(self) -> Result:
+        self._begin()
         if self._apps.updates(self._name).policy is None:
             tags = self._apps.outdated(self._name)
             failures = [f"{each.image}: {each.reason}" for each in tags if each.status == "unknown"]
@@ -107,16 +145,19 @@ class Actions:
         )
         if any(each["kind"] not in ("volume", "state folder", "state file") for each in self._apps.status(self._name)["data"]):
             cautions.append(OTHER_DATA)
-        if cautions:
+        if cautions and self._resumed is None:
             plan = ["New images are first rehearsed on a clone. If the update fails, it is undone with the data."]
             self._channel.confirm(f"Update {self._name}?", verb="Update", plan=plan, cautions=cautions)
+        earlier = self._resumed["before"] if self._resumed else _last_update(before)
+        self._begin(before=earlier)
         if before.policy is None:
             self._apps.set_updates(self._name, UpdatePolicy(mode="notify"), on_progress=self._channel.report)
             before = self._apps.updates(self._name)
-        after = self._apps.run_updates(self._name, on_progress=self._channel.report)
+        is_over = self._resumed is not None and _last_update(before) != earlier
+        after = before if is_over else self._apps.run_updates(self._name, on_progress=self._channel.report)
         if after.stage == "watch":
             return {"text": "The update is live, and is watched for a few minutes."}
-        if after.last is None or after.last == before.last:
+        if after.last is None or _last_update(after) == earlier:
             return _checked(after)
         if after.last.is_failure:
             raise ConflictError(after.last.text, hint=after.last.hint)
@@ -125,16 +166,21 @@ class Actions:
     def _roll_back(self) -> Result:
         plan = self._without_access(self._apps.plan_rollback(self._name, to=self._action.get("release")), "app rollback")
         self._confirm(plan, f"Go back to release {plan.rollback_of} of {self._name}? Its data stays as it is.", "Roll back")
+        self._begin()
         return self._apply(plan)
 
     def _deploy(self) -> Result:
         place = self._place()
-        project = PastedProject(place, self._action.get("compose", ""), self._action.get("variables", ""))
+        project = PastedProject(
+            place, self._action.get("compose", ""), self._action.get("variables", ""), self._action.get("kept_variables")
+        )
         with project.on_trial() as definition:
-            for each in definition.warnings:
-                self._channel.warn(project.describe(each))
+            for warning in project.describe(definition.warnings):
+                self._channel.warn(warning)
             plan = self._without_access(replace(self._apps.plan(definition), command=place.command), "up")
-        self._confirm(plan, f"Deploy {self._name}?", "Deploy")
+        deleted = [f"this deletes the variables {', '.join(project.deleted_variables)}"] if project.deleted_variables else []
+        self._confirm(plan, f"Deploy {self._name}?", "Deploy", deleted)
+        self._begin()
         with project.deploying():
             return self._apply(plan)
 
@@ -143,7 +189,7 @@ class Actions:
             record = self._apps.get(self._name)
         except NotFoundError:
             return pasted_place(self._name)
-        place = find_place(record, present_project(AppSession(self._cloud.api, lambda: self._cloud.signer, self._name), record))
+        place = find_place(record, present_project(self._session(), record))
         version = self._action.get("version")
         if place is None or not (version or place.is_pasted):
             hint = "choose another name, or run formation up in that app's directory"
@@ -157,18 +203,19 @@ class Actions:
         """Drop the optional permissions, turn empty host folders into volumes, and raise if the plan still needs access."""
         plan = plan.unconfirmed()
         paths = [each.source for each in (plan.folders.offers if plan.folders else ())]
-        paths += (path for path in plan.outside_paths if not path.is_relative_to(own_directory(self._name)))
+        files = (path for each in (plan.definition.services if plan.definition else ()) for path in each.outside_files)
+        paths += (path for path in (*plan.outside_paths, *files) if not path.is_relative_to(own_directory(self._name)))
         permissions = [need.permission for need in plan.access.granted] if plan.access else []
         _refuse_access(self._name, [*map(str, paths), *permissions], command)
         return plan
 
-    def _confirm(self, plan: AppPlan, title: str, verb: str) -> None:
+    def _confirm(self, plan: AppPlan, title: str, verb: str, cautions: Sequence[str] = ()) -> None:
         plan.check(can_confirm=True)
         shown = plan.as_dict(can_confirm=True)
         for warning in plan.access.warnings if plan.access else ():
             self._channel.warn(warning)
         lines = list(plan_lines(shown | {"questions": []}, color=False, origins=plan.origins))
-        self._channel.confirm(title, verb=verb, plan=lines, cautions=shown["questions"])
+        self._channel.confirm(title, verb=verb, plan=lines, cautions=[*shown["questions"], *cautions])
 
     def _apply(self, plan: AppPlan) -> Result:
         done = self._apps.apply(replace(plan, questions=()), on_progress=self._channel.report)
@@ -183,7 +230,8 @@ class Actions:
         raise NotFoundError("that backup is no longer there; nothing was changed", hint="choose another one")
 
     def _restore(self) -> Result:
-        plan = self._apps.plan_restore(self._name, at=self._chosen_backup()["at"]).unconfirmed()
+        folders = self._action.get("folders", "missing")
+        plan = self._apps.plan_restore(self._name, at=self._chosen_backup()["at"], folders=folders).unconfirmed()
         needs = [*(each.share for each in plan.folders.offers), *(need.permission for need in plan.access.granted)]
         _refuse_access(self._name, needs, "app restore")
         when = f"{_local_time('%F %T %Z', plan.taken_ms)}, {format_duration((now_ms() - plan.taken_ms) / 1000)} ago"
@@ -194,6 +242,7 @@ class Actions:
             plan=[f"The backup is from {plan.source}, and holds {plan.found.contents}.", *plan.folders.notes, *plan.notes],
             cautions=plan.questions,
         )
+        self._begin()
         done = self._apps.apply_restore(plan, yes=True, on_progress=self._channel.report)
         if done.waiting:
             self._channel.warn(f"{', '.join(done.waiting)} will start when you deploy the app again")
@@ -204,6 +253,7 @@ class Actions:
     def _open(self) -> Result:
         backup = self._chosen_backup()
         name = app_label(f"{self._name}-{_local_time('%m%d-%H%M', backup['taken_ms'])}")
+        self._begin(name)
         done = self._apps.clone(self._name, name, at=backup["at"], on_progress=self._channel.report)
         if done.urls:
             self._channel.warn(f"its links and redirects may lead to the live {self._name}; check the address before you edit")
@@ -211,11 +261,38 @@ class Actions:
         return {"text": text, "urls": _links(done), "app": name}
 
     def _remove(self) -> Result:
-        if not is_clone(self._apps.get(self._name)):
-            raise DeniedError("the dashboard removes only clones", hint=f"formation down -p {self._name}")
-        self._channel.confirm(f"Remove the clone {self._name}?", verb="Remove", cautions=["its data would be deleted"])
-        self._apps.down(self._name, yes=True, on_progress=self._channel.report)
-        return {"text": f"{self._name} is removed."}
+        session, name = self._session(), self._name
+        removal = prepare_removal(session, volumes=self._action.get("deletes_data", False))
+        if self._action.get("deletes_data"):
+            removal = _with_all_volumes(removal, deletable_volumes(removal.observed, self._apps.list()))
+        deleted, kept = (
+            own_volumes(each, removal.observed.origins) for each in (removal.deleted_volumes, removal.kept_volumes)
+        )
+        lost = [
+            *([deleted] if removal.deleted_volumes else ()),
+            *(describe_loss(each, removal.observed) for each in removal.losses),
+        ]
+        stays = f" Its data stays in {kept}." if removal.kept_volumes else ""
+        if is_clone(self._apps.get(name)):
+            title, plan = f"Remove the clone {name}?", []
+        else:
+            title, plan = f"Remove {name}?{stays}", ["Its files, its host folders and its backups at targets stay."]
+        cautions = [f"this deletes {', '.join(lost)} with all data"] if lost else []
+        self._channel.confirm(title, verb="Remove", plan=plan, cautions=cautions)
+        self._begin()
+        remove(session, removal, yes=True, timeout_s=None, on_progress=self._channel.report)
+        return {"text": f"{name} is removed.{stays}"}
+
+
+def _with_all_volumes(removal: Removal, deletable: Sequence[str]) -> Removal:
+    """`down --volumes` keeps those of bind mounts, as Docker does. A pasted app has all its data there."""
+    kept = tuple(name for name in removal.kept_volumes if name not in deletable)
+    paths = {name: path for name, path in removal.paths.items() if name in kept}
+    return replace(removal, deleted_volumes=tuple(deletable), kept_volumes=kept, paths=paths, forgets_history=not paths)
+
+
+def _last_update(status: UpdateStatus) -> str:
+    return "" if status.last is None else f"{status.last.at_ms} {status.last.outcome}"
 
 
 def _refuse_access(app: str, needs: Sequence[str], command: str) -> None:

@@ -5,17 +5,18 @@ from __future__ import annotations
 import json
 import os
 import queue
+import signal
 import sys
 import threading
 from collections.abc import Mapping, Sequence
 
-from formation.api.dashboard import Failure, Question
+from formation.api.dashboard import Beginning, Failure, Question
 from formation.apps.engine.progress import AppProgress
 from formation.cli.framework.terminal_text import without_sequences
 from formation.core.errors import FormationError, InterruptedByUserError
 
 TEXT_LENGTH_MAX = 2000
-CONFIRMATION = "yes\n"
+CONFIRMATION, CANCELLATION = "yes\n", "cancel\n"
 
 
 class Channel:
@@ -55,16 +56,25 @@ class Channel:
         self.send({"handover": list(confirmed)})
         self._answers.get()
 
+    def begin(self, beginning: Beginning) -> None:
+        """Have the node store how to finish the action, in case it restarts."""
+        self.send({"beginning": beginning})
+        self._answers.get()
+
     def failure(self, error: FormationError) -> Failure:
         """Return an error as the page shows it."""
         return Failure(code=error.code, message=error.message, hint=error.hint)
 
     def _read_answers(self) -> None:
         for line in sys.stdin:
-            self._answers.put(line)
+            if line == CANCELLATION:
+                # The action then ends as its command does at Ctrl-C.
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+            else:
+                self._answers.put(line)
         os._exit(1)
 
 
 def shortened(text: str) -> str:
     """Return the text of a guest or a build without terminal sequences, and at a length that a page can show."""
-    return without_sequences(text[:TEXT_LENGTH_MAX]).expandtabs()
+    return without_sequences(text[:TEXT_LENGTH_MAX]).expandtabs() + ("… [cut]" if len(text) > TEXT_LENGTH_MAX else "")

@@ -10,16 +10,17 @@ import json
 import os
 import stat
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
+from formation.cli.dashboard.paste_mistakes import paste_mistakes
 from formation.cli.dashboard.project_place import FAILED_SUFFIX, PREVIOUS_SUFFIX, ProjectPlace, own_directory
-from formation.compose.definition import AppDefinition, Confinement, Finding
-from formation.compose.load.env_file import dependent_lines
-from formation.compose.load.model import SHOWN_ERROR_COUNT_MAX, ComposeError
+from formation.cli.dashboard.variables import edit_variables, variable_names
+from formation.compose.definition import AppDefinition, Confinement, Finding, Location
+from formation.compose.load.model import ComposeError
 from formation.compose.names import app_label
 from formation.core.errors import ConflictError, FormationError, UsageError
 from formation.core.files.atomic_write import replace_durably
@@ -30,6 +31,9 @@ from formation.core.files.user_file import MissingFileError, read_user_bytes
 FILE_SIZE_MAX_BYTES = 512 * 1024
 # A trial record has both files as JSON, in which one byte can take six.
 TRIAL_SIZE_MAX_BYTES = 16 * FILE_SIZE_MAX_BYTES
+
+COMPOSE_FIELD, VARIABLES_FIELD = "Compose file", "Variables"
+"""The page finds the line of an error by these names."""
 
 Texts = Mapping[Path, str | None]
 """Each has the file's exact bytes, whatever its encoding. None stands for a missing file."""
@@ -45,15 +49,25 @@ def stored_compose(place: ProjectPlace) -> str:
     return ""
 
 
+def stored_variables(place: ProjectPlace) -> list[str]:
+    """Return the names of the variables with which the form starts."""
+    with suppress(UsageError):
+        text = _confirmed_texts(place)[place.variables_file]
+        if place.kept_variables is not None and (text is None or not place.is_original):
+            return variable_names(_readable(place.kept_variables))
+        return variable_names(_readable(_encoded(text or "")))
+    return []
+
+
 def version_of(text: str) -> str:
     """Identify the text with which a form has started."""
     return _digest(_encoded(text))
 
 
 class PastedProject:
-    """The texts of the form. Its variables follow the stored ones, which the form does not show, and so override them."""
+    """The texts of the form. `variables` and `kept` are as for `edit_variables`."""
 
-    def __init__(self, place: ProjectPlace, compose: str, variables: str) -> None:
+    def __init__(self, place: ProjectPlace, compose: str, variables: str, kept: Mapping[str, str | None] | None = None) -> None:
         if app_label(app := place.app) != app:
             raise UsageError(f"{app!r} cannot be the name of an app", hint=f"name it {app_label(app)}")
         self._place = place
@@ -61,10 +75,12 @@ class PastedProject:
         place.write_kept_files()
         self._earlier = _confirmed_texts(place)
         stored = self._earlier[place.variables_file]
-        lines = _with_newline(_readable(_encoded(stored or "")))
-        self._stored_line_count = lines.count("\n")
-        joined = lines + _with_newline(variables) + dependent_lines(lines, variables) if variables else stored
-        self._texts = {place.compose_file: compose, place.variables_file: joined}
+        edited = edit_variables(_readable(_encoded(stored or "")), variables, kept)
+        self.deleted_variables, self._typed_lines = edited.deleted, edited.typed_lines
+        is_changed = variables or edited.deleted or any(value is not None for value in (kept or {}).values())
+        self._texts = {place.compose_file: compose, place.variables_file: edited.text if is_changed else stored}
+        fields = {COMPOSE_FIELD: compose, VARIABLES_FIELD: variables}
+        self._mistakes = {(field, line): message for field, text in fields.items() for line, message in paste_mistakes(text)}
 
     @contextmanager
     def on_trial(self) -> Iterator[AppDefinition]:
@@ -77,7 +93,7 @@ class PastedProject:
             _write_all(self._texts)
             yield self._load(confinement)
         except ComposeError as exc:
-            raise UsageError("\n".join(map(self.describe, exc.findings[:SHOWN_ERROR_COUNT_MAX])), hint="") from None
+            raise UsageError("\n".join(self.describe(exc.findings)), hint="") from None
         finally:
             self._end_trial()
 
@@ -109,15 +125,18 @@ class PastedProject:
         for path, text in texts.items():
             _write(self._place.make_room_aside(path, suffix), text)
 
-    def describe(self, finding: Finding) -> str:
-        """Word a warning or an error by the fields of the form."""
-        path, line = finding.location.path, finding.location.line
-        field = str(path)
-        if path == self._place.variables_file and line > self._stored_line_count:
-            field, line = "Variables", line - self._stored_line_count
-        elif path in (self._place.compose_file, self._place.directory):
-            field = "Compose file"
-        return f"{field}{f', line {line}' if line else ''}: {finding.message}" + (f" ({finding.hint})" if finding.hint else "")
+    def describe(self, findings: Iterable[Finding]) -> list[str]:
+        """Word warnings or errors by the fields of the form. A mistake of pasting stands for its effects on that line."""
+        found = ((self._field_of(each.location), each.message + (f" ({each.hint})" if each.hint else "")) for each in findings)
+        lines = [*self._mistakes.items(), *(each for each in found if each[0] not in self._mistakes)]
+        lines.sort(key=lambda each: each[0])
+        return [f"{field}{f', line {line}' if line else ''}: {text}" for (field, line), text in lines]
+
+    def _field_of(self, location: Location) -> tuple[str, int]:
+        if location.path == self._place.variables_file and location.line in self._typed_lines:
+            return VARIABLES_FIELD, self._typed_lines[location.line]
+        is_compose = location.path in (self._place.compose_file, self._place.directory)
+        return COMPOSE_FIELD if is_compose else str(location.path), location.line
 
     def _load(self, confinement: Confinement) -> AppDefinition:
         definition = self._place.load(confinement)
@@ -218,7 +237,3 @@ def _encoded(text: str) -> bytes:
 
 def _digest(data: bytes) -> str:
     return sha256(data).hexdigest()
-
-
-def _with_newline(text: str) -> str:
-    return text if not text or text.endswith("\n") else f"{text}\n"

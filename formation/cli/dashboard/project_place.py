@@ -6,6 +6,7 @@ other app gets a directory in `~/formation-apps`, with the files that its releas
 
 from __future__ import annotations
 
+import os
 import shlex
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -20,7 +21,7 @@ from formation.compose.app import load_app
 from formation.compose.definition import AppDefinition, Confinement
 from formation.compose.load.discovery import FILE_NAMES
 from formation.compose.load.model import ComposeError
-from formation.core.app import AppRecord, release_in_use
+from formation.core.app import AppRecord, MountKind, release_in_use
 from formation.core.files.atomic_write import disk_errors
 
 PROJECTS_NAME = "formation-apps"
@@ -42,6 +43,10 @@ class ProjectPlace:
     layout: Layout | None = None
     kept_compose: bytes | None = None
     """The text of `compose_file` in the release."""
+    kept_variables: bytes | None = None
+    """The same for `variables_file`."""
+    placeholders: frozenset[str] = frozenset()
+    """As in `Confinement`."""
     is_original: bool = False
     """Whether its files were written for this machine, so that the paths in them are meant to be this machine's."""
 
@@ -85,7 +90,9 @@ class ProjectPlace:
 
     def confinement(self) -> Confinement:
         """Allow what the present files use. Of the owner's own directory, which may be their home, that is all."""
-        used = Confinement(root=own_directory(self.app) if self.is_own else None, is_recording=True)
+        used = Confinement(
+            root=own_directory(self.app) if self.is_own else None, placeholders=self.placeholders, is_recording=True
+        )
         if self.is_original:
             # Files that the owner has broken since give less.
             with suppress(ComposeError):
@@ -135,16 +142,25 @@ def find_place(record: AppRecord, kept: KeptProject | None) -> ProjectPlace | No
     layout = Layout(kept, None if is_original else own_directory(record.name))
     options = layout.options()
     env_files = [path for path in options.env_files if path.name != SHELL_FILE_NAME]
+    variables_file = (env_files or options.env_files or [layout.directory / VARIABLES_NAME])[-1]
     return ProjectPlace(
         app=record.name,
         directory=layout.directory,
         compose_file=layout.place_of(main),
-        variables_file=(env_files or options.env_files or [layout.directory / VARIABLES_NAME])[-1],
+        variables_file=variables_file,
         options=options,
         layout=layout,
         kept_compose=next(each.content for each in kept.files if each.path == main),
+        kept_variables=next((each.content for each in kept.files if layout.place_of(each.path) == variables_file), None),
+        placeholders=_placeholders(record, layout.directory),
         is_original=is_original,
     )
+
+
+def _placeholders(record: AppRecord, directory: Path) -> frozenset[str]:
+    mounts = (mount for service in release_in_use(record.releases).services for mount in service.bind_mounts or ())
+    empty = (mount for mount in mounts if mount.kind is MountKind.DATA and not mount.is_sent)
+    return frozenset(os.path.realpath(directory / mount.source) for mount in empty)
 
 
 def _main_file(kept: KeptProject) -> Path | None:

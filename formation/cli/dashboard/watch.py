@@ -12,23 +12,22 @@ import msgspec
 
 from formation.api.node import GET_STATUS
 from formation.apps.backups.catalog import CLUSTER
+from formation.apps.backups.listing import ListedBackup
 from formation.apps.engine.heartbeat import resume_command
 from formation.apps.engine.session import AppSession
 from formation.apps.project.contents import KeptProject
 from formation.apps.project.listing import listed_files
 from formation.apps.project.storage import present_project
 from formation.apps.status.app_status import app_history
-from formation.cli.dashboard.channel import Channel, shortened
-from formation.cli.dashboard.pasted import stored_compose, version_of
-from formation.cli.dashboard.project_place import find_place
+from formation.cli.dashboard.channel import Channel
+from formation.cli.dashboard.page_log import PageLog
+from formation.cli.dashboard.pasted import stored_compose, stored_variables, version_of
+from formation.cli.dashboard.project_place import ProjectPlace, find_place, pasted_place
 from formation.client.cloud import Cloud
-from formation.client.vms.log_lines import SHELL_OFFER
 from formation.core.app import AppRecord, release_in_use
-from formation.core.errors import FormationError
+from formation.core.errors import FormationError, NotFoundError
 
 POLL_S = 4.0
-# For each VM.
-LINE_COUNT = 500
 # The newest ones. The default retention keeps fewer.
 BACKUP_COUNT_MAX = 300
 
@@ -41,10 +40,14 @@ class Watch:
         self._digest = ""
         self._kept: KeptProject | None = None
         """The project with that digest."""
+        self._marks: object = None
+        """The state of the targets when the next two were read."""
+        self._at_targets: list[ListedBackup] = []
+        self._warnings: list[str] = []
 
     def run(self) -> NoReturn:
         """Send the details whenever they change."""
-        Thread(target=self._follow_log, daemon=True).start()
+        Thread(target=PageLog(self._cloud, self._channel, self._app).run, daemon=True).start()
         Thread(target=self._follow_backups, daemon=True).start()
         sent = None
         while True:
@@ -55,7 +58,12 @@ class Watch:
 
     def _details(self) -> dict[str, Any]:
         api, apps = self._cloud.api, self._cloud.apps
-        record, status, updates = apps.get(self._app), apps.status(self._app), apps.updates(self._app)
+        try:
+            record = apps.get(self._app)
+        except NotFoundError as exc:
+            # A first deployment that has failed may have left only its files.
+            return {"error": self._channel.failure(exc), **_form_of(pasted_place(self._app) if self._shows_files else None)}
+        status, updates = apps.status(self._app), apps.updates(self._app)
         all_drills = api.fetch(GET_STATUS).get("drills", ())
         drills = [row for row in all_drills if (row["owner"], row["app"]) == (record.owner, record.name)]
         releases = app_history(record, resume=resume_command(api, record))
@@ -77,53 +85,41 @@ class Watch:
                 self._digest, self._kept = digest, present_project(session, record)
             except FormationError as exc:
                 return {"compose": "", "files": {"error": self._channel.failure(exc)}}
-        place = find_place(record, self._kept)
-        compose = "" if place is None else stored_compose(place)
-        return {
-            "compose": compose,
-            "version": version_of(compose),
-            "files": {} if self._kept is None else {"rows": list(map(asdict, listed_files(self._kept)))},
-        }
+        files = {} if self._kept is None else {"rows": list(map(asdict, listed_files(self._kept)))}
+        return {**_form_of(find_place(record, self._kept)), "files": files}
 
     def _follow_backups(self) -> None:
-        """A target's provider may charge for each listing, so the list is read again only after a new backup."""
-        listed = None
+        sent = None
         while True:
-            if (newest := self._or_error(self._newest_backups)) != listed:
-                listed = newest
-                self._channel.send({"backups": self._or_error(self._backups)})
+            if (backups := self._or_error(self._backups)) != sent:
+                self._channel.send({"backups": (sent := backups)})
             time.sleep(POLL_S)
 
-    def _newest_backups(self) -> dict[str, Any]:
-        targets = self._cloud.backups.targets.list()
-        return {each["name"]: each["apps"][self._app]["done_ms"] for each in targets if self._app in each["apps"]}
-
     def _backups(self) -> dict[str, Any]:
-        warnings: list[str] = []
-        rows = sorted(self._cloud.apps.list_backups(self._app, warn=warnings.append), key=lambda row: -row["taken_ms"])
+        """A target's provider may charge for each listing, so the targets are read again only after a change."""
+        app, apps = self._app, self._cloud.apps
+        marks = {
+            (each["name"], each["apps"].get(app, {"done_ms": 0})["done_ms"], each.get("inspected_ms", {}).get(app))
+            for each in self._cloud.backups.targets.list()
+        }
+        if marks != self._marks:
+            warnings: list[str] = []
+            self._at_targets = [row for row in apps.list_backups(app, warn=warnings.append) if row["source"] != CLUSTER]
+            self._marks, self._warnings = marks, warnings
+        rows = sorted((*self._at_targets, *apps.list_backups(app, source=CLUSTER)), key=lambda row: -row["taken_ms"])
         shown = []
         for row in rows[:BACKUP_COUNT_MAX]:
             summary = "; ".join(filter(None, (row["contents"], *row["warnings"])))
             shown.append({**row, "summary": summary, "is_at_target": row["source"] != CLUSTER})
-        return {"rows": shown, "warnings": warnings}
-
-    def _follow_log(self) -> None:
-        while True:
-            self._channel.send({"log": self._or_error(self._send_lines)})
-            time.sleep(POLL_S)
-
-    def _send_lines(self) -> dict[str, Any]:
-        lines = self._cloud.apps.logs(self._app, lines=LINE_COUNT, follow=True)
-        # An empty report makes the page start its log again.
-        self._channel.send({"log": {}})
-        for line in lines:
-            # The page has no shell.
-            if not SHELL_OFFER.fullmatch(line.text):
-                self._channel.send({"line": asdict(line) | {"text": shortened(line.text)}})
-        return {}
+        return {"rows": shown, "warnings": self._warnings}
 
     def _or_error(self, read: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         try:
             return read()
         except FormationError as exc:
             return {"error": self._channel.failure(exc)}
+
+
+def _form_of(place: ProjectPlace | None) -> dict[str, Any]:
+    compose = "" if place is None else stored_compose(place)
+    return {"compose": compose, "version": version_of(compose), "variables": [] if place is None else stored_variables(place)}

@@ -36,11 +36,23 @@ def find_access(
         return Access(location=location)
     text = "" if file is None else read_user_text(file, size_max_bytes=CREDENTIAL_LENGTH_MAX, hint=_FILE_HINT)
     if parsed.kind == "sftp" and "PRIVATE KEY-----" in text:
-        return Access(location=location, ssh_key=text, known_hosts=_host_keys(parsed, warn, key=text))
+        return access_with_key(location, text, warn=warn)
     found = [(name.upper(), value) for name, _, value in _ASSIGNMENT.findall(text)]
     if file is not None and not 0 < len(found) == len(dict(found)):
         raise UsageError(f"{file} does not have exactly one set of credentials", hint=_FILE_HINT)
-    values = {**os.environ, **dict(found)}
+    return access_with(location, {**os.environ, **dict(found)}, ask=ask, warn=warn)
+
+
+def access_with_key(location: str, key: str, *, warn: Callable[[str], None]) -> Access:
+    """Complete an SFTP location with a private SSH key."""
+    return Access(location=location, ssh_key=key, known_hosts=_host_keys(parse_location(location), warn, key=key))
+
+
+def access_with(
+    location: str, values: Mapping[str, str], *, ask: Callable[[str], str] = lambda _: "", warn: Callable[[str], None]
+) -> Access:
+    """Complete an S3 or SFTP location from only these variables. Raises `UsageError` if a credential is missing."""
+    parsed = parse_location(location)
 
     def need(name: str, title: str) -> str:
         if not (value := values.get(name) or ask(title)):

@@ -76,31 +76,15 @@ def _parse(text: str, path: Path, variables: Mapping[str, str], earlier: Mapping
     return nodes
 
 
-def dependent_lines(text: str, overrides: str) -> str:
-    """Return the lines of a file that must follow appended `overrides` again, because a value is expanded as it is read."""
-    changed = {name for name, _, _ in _assignments(overrides)}
-    last: dict[str, tuple[set[str], str]] = {}
-    for name, used, source in _assignments(text):
-        last.pop(name, None)
-        last[name] = (used, source)
-    lines = []
-    for name, (used, source) in last.items():
-        # A value that extends itself would be extended twice.
-        if used & changed and name not in changed and name not in used:
-            changed.add(name)
-            lines.append(f"{source}\n")
-    return "".join(lines)
-
-
-def _assignments(text: str) -> Iterator[tuple[str, set[str], str]]:
-    """Yield the name of each, the variables that it uses, and its source, up to the first error."""
+def assignments(text: str) -> Iterator[tuple[str, frozenset[str], slice]]:
+    """Yield the name of each, the variables that it uses, and its place in the text, up to the first error."""
     position = 0
     with suppress(InvalidValueError):
         while (blank := _BLANK.match(text, position)) and blank.end() < len(text) and (key := _KEY.match(text, blank.end())):
             position = key.end()
             if key["assigns"]:
                 template, position = _template(text, position)
-                yield key["name"], {name for name, _, _ in variable_uses(template)}, text[key.start() : position]
+                yield key["name"], frozenset(name for name, _, _ in variable_uses(template)), slice(key.start(), position)
 
 
 def _check_encoding(text: str) -> None:

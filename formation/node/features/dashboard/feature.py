@@ -41,6 +41,7 @@ def dashboard_feature(
         tasks=[Task("usage graphs", partial(overview.history.run, local, uses))],
         host_tasks=[
             Service("dashboard", partial(_serve, dashboard)),
+            Service("dashboard feeds", dashboard.feeds.run),
             Service("dashboard actions", dashboard.tasks.run),
             Service("dashboard for paired devices", partial(listeners.run, partial(serve_paired_devices, dashboard))),
         ],

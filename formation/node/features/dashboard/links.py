@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from formation.api.dashboard import LIST_SESSIONS, REVOKE_SESSIONS, LinkRequest, Reading, Revocation, ShownSession
 from formation.api.host import OPEN_DASHBOARD, DashboardLink
-from formation.core.errors import DeniedError, NotFoundError, UsageError
+from formation.core.errors import ConflictError, DeniedError, NotFoundError, UsageError
+from formation.core.units import format_duration
 from formation.node.features.dashboard.pairing import Listeners
 from formation.node.features.dashboard.server import Dashboard
 from formation.node.features.dashboard.sessions import BrowserSession, Grant, Identity
@@ -70,6 +71,8 @@ class LinksApi:
         names = {session.grant.name for session in sessions if session.grant.name}
         if unknown := wanted - ids - names:
             raise NotFoundError(f"no dashboard session is named {min(unknown)[:64]!r}", hint="formation dashboard sessions")
+        for name in sorted(wanted - ids):
+            _check_unambiguous(name, [each for each in sessions if each.grant.name == name], self._dashboard.now_ms())
         revoked = [each for each in sessions if is_all or wanted & {each.id, each.grant.name}]
         await self._sessions.revoke(revoked, with_tickets=is_all)
         await self._listeners.refresh()
@@ -96,6 +99,18 @@ def _check_local(request: RouteRequest) -> None:
         raise DeniedError(
             "the dashboard can only be opened on the node's own machine", hint="formation dashboard --host ssh://USER@HOST"
         )
+
+
+def _check_unambiguous(name: str, sessions: Sequence[BrowserSession], now_ms: int) -> None:
+    """Only the owner knows which of two phones is the lost one."""
+    if len(sessions) > 1:
+        lines = (
+            f"{each.id} signed in {format_duration((now_ms - each.created_ms) / 1000)} ago, "
+            f"and was last used {format_duration((now_ms - each.used_ms) / 1000)} ago"
+            for each in sessions
+        )
+        message = "\n".join([f"{len(sessions)} sessions are named {name}; none was signed out", *lines])
+        raise ConflictError(message, hint=f"name one by its id: formation dashboard revoke {sessions[0].id}")
 
 
 def _dated(permits: Mapping[str, str], now_ms: int) -> dict[str, tuple[str, int]]:

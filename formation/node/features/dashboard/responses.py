@@ -25,6 +25,8 @@ _POLICY = (
     b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
     b"form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
+# By default, nginx holds a response back until its buffer is full.
+_UNBUFFERED = ((b"cache-control", b"no-store"), (b"x-accel-buffering", b"no"))
 SECURITY_HEADERS = (
     (b"content-security-policy", _POLICY),
     (b"x-content-type-options", b"nosniff"),
@@ -39,7 +41,7 @@ async def send_guarded(send: Send, message: MutableMapping[str, Any]) -> None:
     """Send an ASGI message, and add the security headers to the start of a response."""
     if message["type"] == "http.response.start":
         kept = [(name, value) for name, value in message.get("headers", ()) if name.lower() != b"cache-control"]
-        message = {**message, "headers": [*kept, (b"cache-control", b"no-store"), *SECURITY_HEADERS]}
+        message = {**message, "headers": [*kept, *_UNBUFFERED, *SECURITY_HEADERS]}
     await send(message)
 
 
@@ -49,17 +51,18 @@ async def send_file(send: Send, method: str, path: str) -> None:
     if found is None or method != "GET":
         raise NotFoundError(f"no route for {method} {path[:80]}", hint="formation dashboard")
     media_type, data = found
-    await _send(send, 200, media_type, data)
+    await send_bytes(send, 200, media_type, data)
 
 
 async def send_json(
     send: Send, value: object, *, status: int = 200, media_type: str = "application/json", headers: _Headers = ()
 ) -> None:
+    """Send a value as a complete response."""
+    await send_bytes(send, status, media_type.encode(), json.dumps(value).encode(), headers)
+
+
+async def send_bytes(send: Send, status: int, media_type: bytes, data: bytes, headers: _Headers = ()) -> None:
     """Send a complete response."""
-    await _send(send, status, media_type.encode(), json.dumps(value).encode(), headers)
-
-
-async def _send(send: Send, status: int, media_type: bytes, data: bytes, headers: _Headers = ()) -> None:
     headers = [(b"content-type", media_type), (b"content-length", b"%d" % len(data)), *headers]
     await send_guarded(send, {"type": "http.response.start", "status": status, "headers": headers})
     await send({"type": "http.response.body", "body": data, "more_body": False})

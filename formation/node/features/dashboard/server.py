@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
+from urllib.parse import parse_qs, unquote
 
 import structlog
 import trio
@@ -29,9 +30,11 @@ from formation.core.errors import DeniedError, FormationError, HostError, NotFou
 from formation.core.intent import LIFETIME_MS
 from formation.core.model.guest_exec import Frame, Kind
 from formation.node.features.dashboard.bookmarks import RESUME_PATH, joined_secret, split_secret
+from formation.node.features.dashboard.feeds import Feeds
 from formation.node.features.dashboard.handover import Handover
-from formation.node.features.dashboard.responses import send_file, send_guarded, send_json
+from formation.node.features.dashboard.responses import send_bytes, send_file, send_guarded, send_json
 from formation.node.features.dashboard.sessions import BrowserSession, Identity, Sessions, SignedOutError
+from formation.node.features.dashboard.task_file import TaskFile
 from formation.node.features.dashboard.tasks import Tasks
 from formation.node.features.dashboard.workers import Worker, Workers
 from formation.node.http.caller import Application, Caller, Receive, Scope, Send, with_caller
@@ -47,6 +50,7 @@ PORT = 4790
 SIGN_IN_SIZE_MAX_BYTES = 1024
 # The largest public Compose files have 100 KB.
 ACTION_SIZE_MAX_BYTES = 512 * 1024
+FEED_PATH_SIZE_MAX_BYTES = 4 * 1024
 BODY_TIMEOUT_S = 30.0
 # The clock of a VM's node may be ahead.
 PERMIT_USE_MS_MAX = LIFETIME_MS - 60_000
@@ -62,8 +66,10 @@ ROUTES = tuple(
     )
 )
 """Paths that a session may GET."""
+_NEEDS_SESSION = re.compile(r"/(v1|apps|tasks|feeds|settings|sign-out)(/.*)?", re.DOTALL)
 _CONSOLE = re.compile(rf"/v1/vms/(?P<vm>{_REF})/console(/input)?")
-_APP = re.compile(r"/apps/(?P<app>[a-z0-9-]{1,63})")
+_APP = re.compile(r"/apps/(?P<app>[a-z0-9-]{1,63})(?P<search>/search)?")
+_FEED = re.compile(r"/feeds/(?P<id>[0-9a-f]{16})")
 _ANSWER = re.compile(r"/tasks/(?P<id>[0-9a-f]{16})/(?P<answer>confirm|cancel|dismiss)")
 
 Listen = Callable[["Dashboard", str], Awaitable[str]]
@@ -78,7 +84,8 @@ class Dashboard:
         self.sessions = Sessions(local.settings.data_dir, local.now_ms, self.key_of)
         self.workers = Workers(local.settings.dashboard_worker, local.settings.api_socket)
         handover = Handover(local.settings.data_dir, network_id=local.manifest.network_id.hex(), now_ms=local.now_ms)
-        self.tasks = Tasks(self.workers, handover)
+        self.tasks = Tasks(self.workers, handover, TaskFile(local.settings.data_dir), local.now_ms)
+        self.feeds = Feeds()
         self._api: Application | None = None
         self._listen: Listen | None = None
         self._opening, self._signing = trio.Lock(), trio.Lock()
@@ -128,7 +135,7 @@ class Dashboard:
                 secret = _bearer(scope) or joined_secret(scope, bookmark.decode("ascii", "replace"))
                 with self.sessions.serving(secret, is_tls=is_tls) as session:
                     await _welcome(send, secret, session)
-            elif path.startswith(("/v1/", "/apps/", "/tasks", "/sign-out")):
+            elif _NEEDS_SESSION.fullmatch(path):
                 with self.sessions.serving(_bearer(scope), is_tls=is_tls) as session:
                     await self._serve(session, scope, receive, send)
             else:
@@ -143,24 +150,50 @@ class Dashboard:
             with trio.CancelScope(shield=True):
                 await self.sessions.revoke([session])
                 await send_json(send, {})
+        elif (method, path) == ("POST", "/feeds"):
+            await self._open_feed(session, scope, receive, send)
+        elif found := _FEED.fullmatch(path):
+            feed = self.feeds.get(session, found["id"])
+            data = feed.take()
+            if is_over := method == "DELETE" or (feed.has_ended and not data):
+                feed.lifetime.cancel()
+            await send_bytes(send, 204 if is_over else 200, b"application/octet-stream", b"" if is_over else data)
         elif (method, path) == ("GET", "/tasks"):
-            await send_json(send, [task.shown() for task in self.tasks.of(_actor(session))])
+            await send_json(send, [task.shown(self.now_ms()) for task in self.tasks.of(_actor(session))])
         elif (method, path) == ("POST", "/tasks"):
             identity = _actor(session)
             action = parse_body(await _read_body(receive, ACTION_SIZE_MAX_BYTES), Action, what="action", hint="reload the page")
-            await send_json(send, self.tasks.start(session, identity, action).shown())
+            await send_json(send, self.tasks.start(session, identity, action).shown(self.now_ms()))
         elif method == "POST" and (answer := _ANSWER.fullmatch(path)):
             if answer["answer"] == "dismiss":
-                self.tasks.dismiss(_actor(session), answer["id"])
+                await self.tasks.dismiss(_actor(session), answer["id"])
             else:
-                self.tasks.answer(_actor(session), answer["id"], is_confirmed=answer["answer"] == "confirm")
+                (self.tasks.confirm if answer["answer"] == "confirm" else self.tasks.cancel)(_actor(session), answer["id"])
             await send_json(send, {})
+        elif (method, path) == ("GET", "/settings"):
+            settings = await self.workers.read(_actor(session), Reading(kind="settings", subject=""))
+            await send_bytes(send, 200, b"application/json", settings.encode())
         elif method == "GET" and (app := _APP.fullmatch(path)) and (reader := session.grant.identity):
             reading = Reading(kind="watch", subject=app["app"], shows_files=session.grant.may_act)
+            if app["search"]:
+                text = parse_qs(scope["query_string"].decode(errors="replace")).get("text", [""])[0]
+                reading = Reading(kind="search", subject=app["app"], search=text)
             async with self.workers.reading(reader, reading) as worker:
                 await _stream(worker, receive, send)
         else:
             await self._pass_on(session, scope, receive, send)
+
+    async def _open_feed(self, session: BrowserSession, scope: Scope, receive: Receive, send: Send) -> None:
+        """The body has the path and the query of a GET request, which is checked like any other."""
+        path, _, query = (await _read_body(receive, FEED_PATH_SIZE_MAX_BYTES)).partition(b"?")
+        request = {**scope, "method": "GET", "path": unquote(path), "raw_path": path, "query_string": query}
+        feed = await self.feeds.open(session, self, request)
+        if feed.status == 200:
+            await send_json(send, {"id": feed.id})
+        else:
+            error = feed.take()
+            feed.lifetime.cancel()
+            await send_bytes(send, feed.status, MEDIA_TYPE.encode(), error)
 
     async def _pass_on(self, session: BrowserSession, scope: Scope, receive: Receive, send: Send) -> None:
         path = str(scope["path"])
@@ -171,8 +204,8 @@ class Dashboard:
         headers += [(b"formation-consistency", b"local"), (b"formation-version", __version__.encode())]
         if permit:
             headers.append((b"formation-permit", permit.encode()))
-        # A session has no operator rights in the API. On loopback, it still reads this node's guests, as its operator can.
-        identity = session.grant.identity if session.grant.is_paired and path.endswith(("/logs", "/use")) else None
+        # A session has no operator rights in the API, so the API checks its account's role on a guest.
+        identity = session.grant.identity if path.endswith(("/logs", "/use")) else None
         inner = with_caller({**scope, "headers": headers}, Caller(account_id=identity.account if identity else ""))
         if path.endswith("/use"):
             inner["method"] = "POST"
@@ -199,15 +232,21 @@ class Dashboard:
             )
         if vm_id := match.groupdict().get("vm") or "":
             await self._renew_permit(session, vm_id)
+        is_permitted = vm_id in session.permits or vm_id in session.consoles
+        if path.endswith(("/logs", "/use")) and session.grant.identity is None and not is_permitted:
+            hint = "run formation dashboard with the key of the VM's account"
+            raise DeniedError("this session has no account, so it cannot look into the VM", hint=hint)
         return session.permits.get(vm_id, ("", 0))[0]
 
     async def _renew_permit(self, session: BrowserSession, vm_id: str) -> None:
         """A session lasts much longer than a permit. Only a VM on another node needs one."""
         identity, vm = session.grant.identity, self._local.state.view.vm(vm_id)
+        if identity is None:
+            return
         async with self._signing:
             now_ms = self.now_ms()
             session.permits = {key: each for key, each in session.permits.items() if now_ms - each[1] < PERMIT_USE_MS_MAX}
-            if identity is None or vm is None or vm.owner != identity.account or vm_id in session.permits:
+            if vm is None or vm.owner != identity.account or vm_id in session.permits:
                 return
             if vm.placement is not None and vm.placement.node_id != self._local.node_id:
                 # A key that does not open is not tried again at each request. The VM's node then gives the error.

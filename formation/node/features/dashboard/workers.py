@@ -19,15 +19,16 @@ import msgspec
 import structlog
 import trio
 
-from formation.api.dashboard import Action, Assignment, Message, Reading
+from formation.api.dashboard import Action, Assignment, Beginning, Message, Reading
 from formation.core.errors import DeniedError, HostError, UnavailableError, error_from_code
 from formation.node.features.dashboard.sessions import Identity
 from formation.supervision import contained
 
 log = structlog.get_logger(__name__)
 
-# Each takes about 60 MiB. Open pages must not keep an action from starting, so they are counted separately.
-READER_COUNT_MAX = 6
+# Each takes about 60 MiB. Open pages must not keep an action from starting, so they are counted separately. A page has
+# one, and another during a search.
+READER_COUNT_MAX = 12
 # The plan of a large app has some tens of KiB.
 LINE_SIZE_MAX_BYTES = 1024 * 1024
 ERROR_SIZE_MAX_BYTES = 8 * 1024
@@ -42,12 +43,14 @@ class Worker:
     def __init__(self, process: trio.Process) -> None:
         self._process = process
         self._buffer = b""
+        self._sending = trio.Lock()
 
     async def send(self, line: bytes) -> None:
         """Write a line to its input. If it has ended, its output says why."""
         assert self._process.stdin is not None
         with suppress(trio.BrokenResourceError):
-            await self._process.stdin.send_all(line + b"\n")
+            async with self._sending:
+                await self._process.stdin.send_all(line + b"\n")
 
     async def receive(self) -> bytes:
         """Return the next part of its output, or b"" at the end."""
@@ -74,11 +77,15 @@ class Workers:
         self._readers = trio.CapacityLimiter(READER_COUNT_MAX)
 
     @asynccontextmanager
-    async def acting(self, identity: Identity, action: Action, confirmed: Sequence[str] | None = None) -> AsyncIterator[Worker]:
+    async def acting(
+        self, identity: Identity, action: Action, confirmed: Sequence[str] | None = None, resumed: Beginning | None = None
+    ) -> AsyncIterator[Worker]:
         """Yield the worker of an action. Raises DeniedError or HostError."""
         assignment = Assignment(socket=str(self._socket), key=identity.place, action=action)
         if confirmed is not None:
             assignment["confirmed"] = list(confirmed)
+        if resumed is not None:
+            assignment["resumed"] = resumed
         async with _started(self._command, identity, assignment) as worker:
             yield worker
 
@@ -86,7 +93,7 @@ class Workers:
     async def reading(self, identity: Identity, reading: Reading) -> AsyncIterator[Worker]:
         """Yield a worker that changes nothing. Raises DeniedError, HostError or UnavailableError."""
         if not self._readers.available_tokens:
-            raise UnavailableError(f"{READER_COUNT_MAX} app pages are open already", hint="close one of them")
+            raise UnavailableError("too many app pages are open already", hint="close one of them")
         assignment = Assignment(socket=str(self._socket), key=identity.place, reading=reading)
         async with self._readers, _started(self._command, identity, assignment) as worker:
             yield worker

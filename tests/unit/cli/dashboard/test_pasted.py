@@ -9,7 +9,7 @@ import pytest
 
 from formation.apps.deploy.data.renaming import origin_of
 from formation.cli.dashboard import pasted, project_place
-from formation.cli.dashboard.pasted import PastedProject, stored_compose
+from formation.cli.dashboard.pasted import PastedProject, stored_compose, stored_variables
 from formation.cli.dashboard.project_place import find_place, pasted_place
 from formation.compose.definition import Location
 from formation.compose.load.env_file import read_env_file
@@ -37,7 +37,7 @@ def test_new_variables_override_the_stored_ones_and_drop_none(directory):
     project.save()
     assert files_in(directory) == {
         "compose.yaml": WEB,
-        ".env": "PASSWORD=hunter2\nTAG=1\nTAG=2\n",
+        ".env": "PASSWORD=hunter2\nTAG=2\n",
         ".env.previous": "PASSWORD=hunter2\nTAG=1\n",
     }
     assert {path.stat().st_mode & 0o777 for path in directory.iterdir()} == {0o600}
@@ -58,7 +58,7 @@ def test_failed_edits_leave_the_working_files_in_place(directory):
         fail_to_deploy(PastedProject(pasted_place("shop"), WEB.replace("web", "site"), variables))
     files = files_in(directory)
     assert (files["compose.yaml"], files[".env"]) == (WEB, "PASSWORD=hunter2\nTAG=1\n")
-    assert (files["compose.yaml.failed"], files[".env.failed"]) == (WEB.replace("web", "site"), files[".env"] + "TAG=3\n")
+    assert (files["compose.yaml.failed"], files[".env.failed"]) == (WEB.replace("web", "site"), "PASSWORD=hunter2\nTAG=3\n")
 
 
 def test_each_version_outlasts_later_edits_up_to_the_limit(directory, monkeypatch):
@@ -186,3 +186,36 @@ def test_a_deployment_is_refused_if_a_file_has_changed_during_its_question(direc
     with pytest.raises(ConflictError, match=f"{name} has changed"), project.deploying():
         pass
     assert files_in(directory) == before
+
+
+def test_the_form_lists_changes_and_deletes_variables(directory):
+    assert stored_variables(pasted_place("shop")) == ["PASSWORD", "TAG"]
+    project = PastedProject(pasted_place("shop"), WEB, "NEW=1", {"PASSWORD": "pa$s"})
+    project.save()
+    assert (project.deleted_variables, files_in(directory)[".env"]) == (("TAG",), 'PASSWORD="pa\\$s"\nNEW=1\n')
+
+
+@pytest.mark.parametrize(
+    ("compose", "expected"),
+    [
+        ("services:\n\u00a0\u00a0web:\n    image: nginx\n", "line 2: this line has a non-breaking space"),
+        ("services:\n  web:\n    image:\u00a0nginx\n", "line 3: this line has a non-breaking space"),
+        ("services:\n  web:\n    image: nginx\n    ports:\n      - \u201c80:80\u201d\n", "line 5: this line has curly quotes"),
+        ("docker run -d \\\n  -p 80:80 \\\n  nginx\n", "line 1: this is a `docker run` command"),
+        ("```yaml\nservices: {}\n```\n", "line 1: this line is a Markdown code fence"),
+    ],
+)
+def test_a_mistake_of_pasting_is_named(directory, compose, expected):
+    with (
+        pytest.raises(UsageError, match=f"Compose file, {expected}"),
+        PastedProject(pasted_place("blog"), compose, "").on_trial(),
+    ):
+        pass
+
+
+def test_typography_is_only_questioned_where_it_may_be_meant_as_syntax(directory):
+    compose = f"{WEB}    # Say:\u00a0\u201chello\u201d\n    labels:\n      title: Bob\u2019s 5\u00a0km\n"
+    project = PastedProject(pasted_place("shop"), compose, "TITLE='a: \u201cb\u201d'\nTAG=2\nPASSWORD=\u201csecret\u201d")
+    with project.on_trial() as definition:
+        warnings = [text for text in project.describe(definition.warnings) if "this line" in text]
+    assert [text.partition(",  ")[0][:45] for text in warnings] == ["Variables, line 3: this line has curly quotes"]

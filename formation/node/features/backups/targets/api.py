@@ -102,6 +102,7 @@ class TargetApi:
             "apps": msgspec.convert(results, dict[str, LastAppBackup]),
             "damaged_ms": damaged_ms,
             "verified_ms": verified_ms,
+            "inspected_ms": {app: health.inspected_ms for app, health in target.health.items()},
             "verify_limit_bytes": target.limit_bytes,
             "folders_size_bytes": target.folders_size_bytes,
             "away_s": target.away_s or 0,

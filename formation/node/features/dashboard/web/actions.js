@@ -1,6 +1,6 @@
 // Starts the owner's actions, and follows their tasks. The node keeps a task, so a reload or another device finds it again.
 
-import { get, post } from "./wire.js";
+import { get, post, rights } from "./wire.js";
 
 const BUSY_POLL_MS = 700;
 const IDLE_POLL_MS = 5000;
@@ -12,9 +12,14 @@ export function isRunning(task) {
   return !task.result && !task.error;
 }
 
+/** `kept` has the stored variables that stay, each with its new value or null. `taskId` is the task that has these texts. */
+function draftOf(app = "", { compose = "", version = "", variables: names = [] } = {}) {
+  return { app, compose, version, names, kept: Object.fromEntries(names.map((name) => [name, null])), variables: "", isEdit: app !== "", taskId: "" };
+}
+
 export class Actions {
   /** The texts of the deployment form. They stay in memory only, because they may have secrets. */
-  draft = { app: "", compose: "", version: "", variables: "", isEdit: false };
+  draft = draftOf();
   #tasks = [];
   /** Counts this page's own changes. The response to a poll from before one is out of date. */
   #changeCount = 0;
@@ -37,7 +42,7 @@ export class Actions {
 
   async keepPolling() {
     while (!this.#isStopped) {
-      if (!document.hidden) await this.#poll();
+      if (!document.hidden && rights().may_act) await this.#poll();
       await new Promise((resolve) => {
         this.#pollSoon = resolve;
         setTimeout(resolve, this.#tasks.some(isRunning) ? BUSY_POLL_MS : IDLE_POLL_MS);
@@ -61,8 +66,17 @@ export class Actions {
     }
     this.#tasks = tasks;
     if (ended.length) this.#onEnd();
+    for (const task of tasks.filter(({ id }) => ended.some((each) => each.id === id))) this.#leaveOrReturn(task);
     if (asking) focus(`task-${asking.id}`);
     this.#paint();
+  }
+
+  /** The form's texts are kept until their deployment has succeeded. */
+  #leaveOrReturn(task) {
+    if (task.id !== this.draft.taskId) return;
+    if (task.result) this.draft = draftOf();
+    else if (location.hash === pageOf(task)) location.hash = "#/deploy";
+    if (task.error) focus(`task-${task.id}`);
   }
 
   #refuse({ kind, app }, { code, message, hint }) {
@@ -70,11 +84,13 @@ export class Actions {
     focus("task-refused");
   }
 
+  /** Start an action, and return its task; null if the node refuses it. */
   async start(action) {
+    let task = null;
     if (action.kind !== "deploy") location.hash = pageOf(action);
     this.#refusal = null;
     try {
-      const task = await (await post("tasks", JSON.stringify(action))).json();
+      task = await (await post("tasks", JSON.stringify(action))).json();
       this.#tasks = [...this.#tasks.filter((each) => each.app !== task.app || (isRunning(each) && !each.question && each.id !== task.id)), task];
       this.#changeCount += 1;
       focus(`task-${task.id}`);
@@ -83,6 +99,21 @@ export class Actions {
     }
     this.#pollSoon();
     this.#paint();
+    return task;
+  }
+
+  async deploy() {
+    const { draft } = this;
+    const { app, compose, version, variables, kept } = draft;
+    const task = await this.start({ kind: "deploy", app, compose, version, variables, kept_variables: kept });
+    if (task && this.draft === draft) this.draft = { ...draft, taskId: task.id };
+    else if (task) this.#withdraw(task);
+  }
+
+  /** A plan must not stay on offer once the form shows other texts. */
+  async #withdraw(task) {
+    await post(`tasks/${task.id}/cancel`).catch(() => {});
+    await this.dismiss(task);
   }
 
   async answer(task, isConfirmed) {
@@ -110,20 +141,31 @@ export class Actions {
     focus(section);
   }
 
-  /** Open the deployment form with an app's file, or empty. */
-  edit(app = "", compose = "", version = "") {
-    this.draft = { app, compose, version, variables: "", isEdit: app !== "" };
+  /** Open the deployment form with an app's files, or empty. */
+  edit(app, files) {
+    this.write(draftOf(app, files));
     location.hash = "#/deploy";
   }
 
+  /** For a failed deployment, return a function that opens the form with its texts, or else with the saved files. */
+  returnToForm(task, files) {
+    if (task.kind !== "deploy" || !task.error) return null;
+    if (task.id === this.draft.taskId) return () => (location.hash = "#/deploy");
+    return files && (() => this.edit(task.app, files));
+  }
+
   write(changed) {
-    this.draft = { ...this.draft, ...changed };
+    const task = this.#tasks.find((each) => each.id === this.draft.taskId);
+    const isPlan = task && isRunning(task) && !task.is_confirmed;
+    if (isPlan) this.#withdraw(task);
+    // The errors of a failed task stay beside the texts while these are corrected.
+    this.draft = { ...this.draft, ...(task?.error ? {} : { taskId: "" }), ...changed };
     this.#paint();
   }
 }
 
-function pageOf({ app }) {
-  return app ? `#/app/${app}` : "#/";
+function pageOf({ kind, app }) {
+  return app ? `#/app/${app}` : kind === "recover" ? "#/" : "#/settings";
 }
 
 /** Move the focus to an element as soon as it exists. That also scrolls to it, and makes a screen reader read it. */

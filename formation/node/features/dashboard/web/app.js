@@ -1,14 +1,18 @@
 // An app's page: its services, log, backups, updates and releases, with the buttons that the session may use. Pure.
 
+import { logLines } from "./app_log.js";
 import { h } from "./dom.js";
 import { graphs } from "./graph.js";
 import { finding, urlRow, warningList, withCommands } from "./home.js";
 import { back, nothing, pill, useText } from "./panels.js";
 import { taskPanel } from "./task.js";
-import { clock, count, dateTime } from "./text.js";
+import { dateTime } from "./text.js";
 
-// A phone lays out this many lines without a noticeable delay.
-const SHOWN_LINE_COUNT_MAX = 500;
+const FOLDER_MODES = [
+  ["missing", "Libraries: put back missing files"],
+  ["overwrite", "Libraries: also replace changed files"],
+  ["keep", "Libraries: leave as they are"],
+];
 const IMAGE_STATES = {
   current: ["good", "current"],
   moved: ["busy", "new image"],
@@ -22,7 +26,7 @@ const OUTCOME_TONES = { applied: "good", failed: "bad", reverted: "bad", interru
 export function appPage(model, name, feed, act) {
   const { account, may_act: mayAct } = model.rights;
   const app = model.overview.apps.find((each) => each.name === name && each.owner === account);
-  const tasks = act.tasksOf(name).map((task) => taskPanel(task, act));
+  const tasks = act.tasksOf(name).map((task) => taskPanel(task, act, act.returnToForm(task, feed.files)));
   const title = h("div.title", { key: "title" }, back(), h("h1", null, name), app && pill(app.state.tone, app.state.text));
   if (!app) return h("div.column.narrow", { key: `app ${name}` }, title, tasks, !tasks.length && nothing(absence(account)));
   const button = (label, kind, more = {}, props = {}) =>
@@ -65,7 +69,8 @@ function servicePanel({ model, app, details, act, button }) {
     ]);
   };
   const states = services.map((vm) => app.vms[vm.vm_id].text);
-  const { clone, compose, version } = details ?? {};
+  const { clone } = details ?? {};
+  const isDown = app.state.text === "down";
   return section(
     "services",
     "Services",
@@ -75,38 +80,26 @@ function servicePanel({ model, app, details, act, button }) {
     h("div.buttons", { key: "buttons" }, [
       states.some((state) => state !== "stopped") && [button("Restart", "restart"), button("Stop", "stop")],
       states.some((state) => state === "stopped" || state === "failed") && button("Start", "start"),
-      compose && h("button.button", { key: "edit", onclick: () => act.edit(app.name, compose, version) }, "Edit"),
-      clone && button("Remove", "remove"),
+      details?.compose && h("button.button", { key: "edit", onclick: () => act.edit(app.name, details) }, "Edit"),
+      isDown ? button("Delete its data", "remove", { deletes_data: true }) : button("Remove", "remove"),
     ]),
     graphs(app.use),
   );
 }
 
-export function matchingLines(lines, service, search) {
-  const wanted = search.toLowerCase();
-  return lines.filter((line) => (!service || line.service === service) && line.text.toLowerCase().includes(wanted));
-}
-
-function logPanel({ feed, details }) {
-  const { follower, search, service } = feed;
-  const found = matchingLines(feed.lines, service, search);
+function logPanel({ model, feed, details }) {
+  const { follower, search, service, shownLog } = feed;
   const names = details?.services ?? [];
-  const row = (line) =>
-    h("p", { key: line.key, class: line.is_notice ? "aside" : "" }, h("span.aside", null, `${clock(line.time_ms)} ${line.service} `), line.text);
-  const empty = feed.lines.length ? "No line matches." : "No line has arrived yet.";
   return section(
     "log",
     "Log",
     h("div.buttons", { key: "choices" }, [
-      h("input", { type: "search", placeholder: "Search  /", "aria-label": "Search the log", value: search, oninput: (event) => feed.choose({ search: event.target.value }) }),
+      h("input", { type: "search", placeholder: "Search  /", maxlength: 200, "aria-label": "Search the log", value: search, oninput: (event) => feed.choose({ search: event.target.value }) }),
       names.length > 1 && select("Service", [["", "All services"], ...names.map((name) => [name, name])], service, (value) => feed.choose({ service: value })),
       !follower.isFollowing && h("button.button", { key: "follow", onclick: follower.follow }, "Follow"),
     ]),
-    h("div.log", { key: "lines", tabindex: 0, "aria-label": "Log lines", ready: follower.open, onscroll: follower.scroll }, [
-      found.length ? found.slice(-SHOWN_LINE_COUNT_MAX).map(row) : h("p.aside", null, empty),
-    ]),
-    search && h("small", null, `${count(found.length, "line")} of the last ${feed.lines.length}`),
-    feed.logError && errorText(feed.logError),
+    logLines(feed, model.seenMs),
+    shownLog.error && errorText(shownLog.error),
   );
 }
 
@@ -119,13 +112,14 @@ function dataPlace({ place, kind, protection }) {
   return [h("dt", null, kind), h("dd", null, place, h("small.line", null, protection))];
 }
 
-function backupPanel({ app, feed, details, button }) {
+function backupPanel({ model, app, feed, details, button }) {
   const { rows = [], warnings = [], error } = feed.backups ?? {};
   // Several targets may have the backup of one time.
   const times = new Map(rows.map((row) => [row.at, rows.filter((each) => each.at === row.at)]));
   // As in `app restore`, the default is no point in the cluster: the newest ones have the mistake that is to be undone.
   const at = times.has(feed.at) ? feed.at : (rows.find((row) => row.is_at_target)?.at ?? "");
   const choices = [...times].map(([value, same]) => [value, `${dateTime(same[0].taken_ms)}, ${same.map((row) => row.source).join(", ")}`]);
+  const hasLibrary = model.rights.may_act && (app.data ?? []).some((place) => place.kind === "library");
   const drill = (each) =>
     h("li", { key: each.target }, [
       h("div", null, `Restore from ${each.target}: `, h(each.is_failing ? "span.bad" : "span", null, each.text)),
@@ -136,12 +130,13 @@ function backupPanel({ app, feed, details, button }) {
     "Backups",
     h("dl.facts", { key: "facts" }, finding("Copy", app.copy), finding("Backup", app.backup)),
     h("dl.facts", { key: "data" }, (app.data ?? []).map(dataPlace)),
-    h("div.buttons", { key: "now" }, button("Back up now", "backup")),
+    h("div.buttons", { key: "now" }, button("Back up now", "backup"), model.rights.may_act && h("a.button", { href: "#/settings" }, "Targets")),
     h("ul.rows", { key: "drills" }, details.drills.map(drill)),
     rows.length
       ? h("div.buttons", { key: "past" }, [
           select("Backup", at ? choices : [["", "Choose a time"], ...choices], at, (value) => feed.choose({ at: value })),
-          at !== "" && [button("Open a copy", "open", { at }), button("Restore", "restore", { at })],
+          at !== "" && hasLibrary && select("How to restore libraries", FOLDER_MODES, feed.folders, (folders) => feed.choose({ folders })),
+          at !== "" && [button("Open a copy", "open", { at }), button("Restore", "restore", { at, folders: feed.folders })],
         ])
       : !error && h("p.aside", null, feed.backups ? "There is no backup to restore yet." : "Listing the backups…"),
     at !== "" && h("small", null, times.get(at).find((row) => row.summary)?.summary),

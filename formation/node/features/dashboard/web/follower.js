@@ -8,6 +8,7 @@ export class Follower {
   #paint;
   #element = null;
   #top = 0;
+  #shown = null;
 
   constructor(paint) {
     this.#paint = paint;
@@ -16,6 +17,12 @@ export class Follower {
   /** Call this after new lines have been added to the model. They are in the page after the next frame. */
   grown() {
     requestAnimationFrame(() => requestAnimationFrame(() => this.isFollowing && this.#toEnd()));
+  }
+
+  /** Return what the log shows: `current`, or while its reader has scrolled up, what it showed then. */
+  shown(current) {
+    if (this.isFollowing || this.#shown === null) this.#shown = current;
+    return this.#shown;
   }
 
   #toEnd() {

@@ -8,6 +8,10 @@ import { nodePanel, nothing, pill, useText, vmPanel } from "./panels.js";
 import { shortId } from "./text.js";
 
 const MARKS = { good: "✓", busy: "!", bad: "✕", idle: "–" };
+// More apps are listed in one row each, so that twenty fit two screens of a phone.
+const CARD_COUNT_MAX = 3;
+// For the same reason, further warnings are folded away.
+const OPEN_WARNING_COUNT_MAX = 3;
 // A command within a hint ends at punctuation, or where the sentence goes on.
 const COMMAND = /(\bformation(?: (?!(?:and|on|or|shows)\b)[^\s;,()]+)+)/u;
 
@@ -15,14 +19,16 @@ const COMMAND = /(\bformation(?: (?!(?:and|on|or|shows)\b)[^\s;,()]+)+)/u;
 export function homePage(model, isStale, act, panels = []) {
   const { summary, warnings, apps } = model.overview;
   const vmsOf = (app) => model.vms.filter((vm) => vm.vm_id in app.vms);
-  const shown = apps.filter((app) => passes(model.filter, app.name, app.state.text, ...vmsOf(app).map((vm) => vm.spec.name)));
+  const shown = byUrgency(apps, warnings).filter((app) => passes(model.filter, app.name, app.state.text, ...vmsOf(app).map((vm) => vm.spec.name)));
   const others = model.vms.filter((vm) => !apps.some((app) => vm.vm_id in app.vms));
   const hasOwners = new Set(apps.map((app) => app.owner)).size > 1;
   return h("div.column", { key: "home" }, [
     !isStale && headline(summary),
     panels,
     warningList(model, warnings.filter((each) => !each.part_of), act),
-    shown.map((app) => appCard(app, vmsOf(app), hasOwners, app.owner === model.rights.account)),
+    apps.length > CARD_COUNT_MAX && shown.length > 1
+      ? h("ul.panel.apps", { key: "apps", "aria-label": "Apps" }, shown.map((app) => appRow(app, vmsOf(app), hasOwners, model)))
+      : shown.map((app) => appCard(app, vmsOf(app), hasOwners, app.owner === model.rights.account)),
     apps.length > 0 && !shown.length && nothing("No app matches."),
     model.rights.may_act && h("p", { key: "deploy" }, h("button.button", { onclick: () => act.edit() }, "Deploy an app")),
     others.length > 0 && vmPanel({ ...model, vms: others }, apps.length ? "Other VMs" : "VMs"),
@@ -43,7 +49,33 @@ export function warningList(model, warnings, act) {
       h("p", null, withCommands(warning.hint)),
       fixes(model, warning, act),
     ]);
-  return warnings.length > 0 && h("ul.warnings", { key: "warnings", "aria-label": "Needs attention" }, warnings.map(row));
+  const sorted = [...warnings.filter((each) => each.kind), ...warnings.filter((each) => !each.kind)];
+  const rest = sorted.splice(OPEN_WARNING_COUNT_MAX);
+  const more = rest.length > 0 && h("li.more", { key: "more" }, h("details", null, h("summary", null, `${rest.length} more`), h("ul", null, rest.map(row))));
+  return warnings.length > 0 && h("ul.warnings", { key: "warnings", "aria-label": "Needs attention" }, sorted.map(row), more);
+}
+
+function hasProblem(app, warnings) {
+  return warnings.some((each) => each.kind && each.app === app.name && each.owner === app.owner);
+}
+
+/** Apps that fail come first, and then those with another problem. Otherwise the node's order stays. */
+export function byUrgency(apps, warnings) {
+  const rank = (app) => (app.state.tone === "bad" ? 0 : hasProblem(app, warnings) ? 1 : 2);
+  return [...apps].sort((one, other) => rank(one) - rank(other));
+}
+
+function appRow(app, vms, hasOwners, { rights, overview }) {
+  const isOwn = app.owner === rights.account;
+  const href = isOwn ? `#/app/${app.name}` : vms.length > 0 && `#/vm/${vms[0].vm_id}`;
+  const { url } = app.urls.find((each) => isWebUrl(each.url)) ?? {};
+  return h("li", { key: `${app.owner} ${app.name}` }, [
+    h("a.name", { href, "aria-label": isOwn && `Details of ${app.name}` }, app.name, hasOwners && h("small", null, ` of ${vms[0]?.owner_handle || shortId(app.owner)}`)),
+    h("small.wide", null, "Backup: ", h(`span.${app.backup.tone}`, null, app.backup.text)),
+    app.state.tone !== "bad" && hasProblem(app, overview.warnings) && pill("bad", "problem"),
+    pill(app.state.tone, app.state.text),
+    h("span.open", null, url && h("a", { href: url, target: "_blank", rel: "noopener", "aria-label": `Open ${app.name}` }, "Open")),
+  ]);
 }
 
 export function withCommands(hint) {

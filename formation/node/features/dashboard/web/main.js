@@ -1,7 +1,7 @@
 // Entry point: polls the node, follows its events, and renders the page that the URL fragment selects.
 //
-// `#/` shows the apps, `#/cluster` the internals, and `#/deploy` a form. `#/app/NAME`, `#/vm/ID` and `#/node/ID` are
-// detail pages. No address starts an action. A hidden tab does not poll.
+// `#/` shows the apps, `#/cluster` the internals, and `#/deploy` and `#/settings` forms. `#/app/NAME`, `#/vm/ID` and
+// `#/node/ID` are detail pages. No address starts an action. A hidden tab does not poll.
 
 import { Actions } from "./actions.js";
 import { appPage } from "./app.js";
@@ -11,11 +11,12 @@ import { h, patch } from "./dom.js";
 import { headline, homePage } from "./home.js";
 import { STALE_MS, emptyModel, isRenewal, withEvents, withPoll } from "./model.js";
 import { clusterPage, nodePage, nothing, pill } from "./panels.js";
+import { Settings, settingsPage } from "./settings.js";
 import { taskPanel } from "./task.js";
 import { duration } from "./text.js";
 import { vmPage } from "./vm.js";
 import { VmFeed } from "./vm_feed.js";
-import { EventReader, IS_PAIRED, get, pieces, post, rights, signIn, signOut } from "./wire.js";
+import { EventReader, IS_PAIRED, get, hasSession, pieces, post, rights, signIn, signOut } from "./wire.js";
 
 // Ages and loads change without any event.
 const POLL_INTERVAL_MS = 3000;
@@ -32,7 +33,9 @@ let pollSoon = () => {};
 let isPainting = false;
 const vmFeed = new VmFeed(paint);
 const appFeed = new AppFeed(paint);
+const settings = new Settings(paint);
 const actions = new Actions(paint, () => {
+  settings.read();
   appFeed.reopen();
   pollSoon();
 });
@@ -67,6 +70,7 @@ function content(isStale) {
   if (kind === "node") return nodePage(model, id);
   if (kind === "app") return appPage(model, id, appFeed, actions);
   if (kind === "deploy") return deployPage(model, actions);
+  if (kind === "settings") return settingsPage(model, settings, actions);
   if (kind !== "vm") return homePage(model, isStale, actions, recoveryPanels());
   const vm = model.vms.find((one) => one.vm_id === id);
   return vm ? vmPage(model, vm, vmFeed, vmFeed) : nothing("VM not found. It may have been deleted.");
@@ -77,7 +81,7 @@ function recoveryPanels() {
 }
 
 function route() {
-  const [, kind = "", id = ""] = /^#\/(vm|node|app|deploy)(?:\/([\w:.-]+))?$/u.exec(location.hash) ?? [];
+  const [, kind = "", id = ""] = /^#\/(vm|node|app|deploy|settings)(?:\/([\w:.-]+))?$/u.exec(location.hash) ?? [];
   return { kind, id };
 }
 
@@ -86,15 +90,16 @@ function showFeeds() {
   const { kind, id } = isSignedIn ? route() : {};
   vmFeed.show((kind === "vm" && !document.hidden && model.vms.find((vm) => vm.vm_id === id)) || null);
   appFeed.show(kind === "app" && model.rights.account ? id : "", !document.hidden);
+  settings.show(kind === "settings" && model.rights.may_act);
 }
 
 function bar(isStale) {
   const { status } = model;
-  const hasLists = !["app", "deploy"].includes(route().kind);
+  const hasLists = !["app", "deploy", "settings"].includes(route().kind);
   const link = (href, text) => h("a", { href, "aria-current": (location.hash || "#/") === href && "page" }, text);
   return h("header", { key: "bar" }, [
     h("a.mark", { href: "#/" }, mark(), status?.network.name ?? "Formation"),
-    h("nav", null, link("#/", "Apps"), link("#/cluster", "Cluster")),
+    h("nav", null, link("#/", "Apps"), link("#/cluster", "Cluster"), model.rights.may_act && link("#/settings", "Settings")),
     h("input", {
       type: "search",
       hidden: !hasLists,
@@ -164,7 +169,6 @@ async function poll() {
 async function followEvents() {
   let reader = new EventReader();
   while (isSignedIn) {
-    // Each notification opens a tab, and all of them share six connections.
     if (document.hidden) await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
     const hiding = new AbortController();
     document.addEventListener("visibilitychange", () => hiding.abort(), { signal: hiding.signal });
@@ -223,7 +227,7 @@ async function begin() {
   isSignedIn = await signIn();
   change({ rights: rights() });
   if (!isSignedIn) return;
-  if (model.rights.may_act) actions.keepPolling();
+  actions.keepPolling();
   keepPolling();
   followEvents();
 }
@@ -238,6 +242,8 @@ addEventListener("hashchange", () => {
   showFeeds();
   paint();
 });
+// Another window has signed in or out.
+addEventListener("storage", () => (!isSignedIn && hasSession() ? location.reload() : change({ rights: rights() })));
 addEventListener("keydown", press);
 document.addEventListener("visibilitychange", () => {
   showFeeds();

@@ -19,11 +19,14 @@ const TITLES = {
   restore: "Restore",
   deploy: "Deployment",
   recover: "Recovery",
+  notify: "New destination",
+  target: "New target",
 };
 const RECENT_S = 60;
 const MARKS = { done: "✓", failed: "✕", warning: "!" };
 
-export function taskPanel(task, act) {
+/** `toForm` opens the form with the texts of a failed deployment. */
+export function taskPanel(task, act, toForm = null) {
   const { question, result, error } = task;
   const isCancelled = error?.code === "interrupted";
   const state = result ? pill("good", "done") : isCancelled ? pill("idle", "cancelled") : error ? pill("bad", "failed") : null;
@@ -32,14 +35,15 @@ export function taskPanel(task, act) {
     h("h2", null, h("span", null, TITLES[task.kind], age), state ?? pill("busy", question ? "needs your answer" : "in progress")),
     task.steps.length > 0 && h("ul.steps", { key: "steps" }, task.steps.map(stepRow)),
     h("div.outcome", { key: "outcome", role: "status" }, [
-      !state && !question && h("p.aside", null, task.waiting ? `Waiting for ${task.waiting}` : "Working…"),
+      !state && !question && h("p.aside", null, task.is_cancelled ? "Cancelling…" : task.waiting ? `Waiting for ${task.waiting}` : "Working…"),
       question && questionText(question),
       result && [h("p", null, h("b", null, result.text)), (result.urls ?? []).map(urlRow)],
       error && error.message.split("\n").map((line) => h(isCancelled ? "p.aside" : "p.bad", null, line)),
       error?.hint && h("p", null, withCommands(error.hint)),
     ]),
     h("div.buttons", { key: "buttons" }, [
-      question && h("button.button", { key: "cancel", onclick: () => act.answer(task, false) }, "Cancel"),
+      (question || (!state && task.can_cancel && !task.is_cancelled)) && h("button.button", { key: "cancel", onclick: () => act.answer(task, false) }, "Cancel"),
+      toForm && h("button.button.primary", { key: "form", onclick: toForm }, "Back to the form"),
       question && h("button.button.primary", { key: "confirm", onclick: () => act.answer(task, true) }, question.verb),
       result?.app && h("a.button", { key: "app", href: `#/app/${result.app}` }, `Details of ${result.app}`),
       state && h("button.button", { key: "dismiss", onclick: () => act.dismiss(task) }, "Dismiss"),

@@ -31,7 +31,7 @@ export function vmPage(model, vm, { log, use }, act) {
 }
 
 function logPanel(vm, log, act) {
-  const { first, lines } = log.text;
+  const { first, lines } = act.follower.shown(log.text);
   return panel(
     log.isConsole ? "Console" : "Log",
     log.note || (act.follower.isFollowing ? "following" : h("button", { onclick: act.follower.follow }, "go to the end")),

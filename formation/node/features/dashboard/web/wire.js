@@ -1,14 +1,18 @@
 // The browser's client for the node's API.
 //
-// The session is sent as a header. `EventSource` cannot send headers, so the event stream is read by `fetch` as well.
+// The session is sent as a header, and all windows share it. Streams are polled, so that no window holds a connection; see feeds.py.
 
 const KEY = "formation-session";
 const RIGHTS_KEY = "formation-rights";
 // With a cookie, this part of the address restores a session that the browser has deleted. See bookmarks.py.
 const BOOKMARK_KEY = "device";
-// A paired device stays signed in, also in the tab that a notification opens. On loopback, a link signs in one window.
 export const IS_PAIRED = globalThis.location?.protocol === "https:";
-const storage = IS_PAIRED ? globalThis.localStorage : globalThis.sessionStorage;
+const storage = globalThis.localStorage;
+// The pauses after a piece of a stream, and after a poll that has found none.
+const FEED_BUSY_MS = 150;
+const FEED_IDLE_MS = 500;
+// A node that hangs would otherwise end a stream without an error.
+const FEED_TIMEOUT_MS = 30_000;
 
 export class ApiError extends Error {
   constructor(status, { code = "failed", detail = "the request failed", hint = "" } = {}) {
@@ -23,9 +27,10 @@ export async function signIn() {
   if (ticket) {
     history.replaceState(null, "", "#/");
     const answer = await askForSession("sign-in", { body: ticket });
-    // The node would otherwise list a session that no browser has.
-    if (answer && hasSession()) await post("sign-out").catch(() => {});
+    const earlier = hasSession() && authorization();
     if (answer) keepSession(answer);
+    // The node would otherwise list a session that no browser has.
+    if (answer && earlier) await request("sign-out", undefined, { method: "POST", headers: earlier }).catch(() => {});
   } else if (IS_PAIRED && !hasSession()) {
     const answer = await askForSession("resume", { body: new URLSearchParams(location.search).get(BOOKMARK_KEY) });
     // Another tab may have paired meanwhile.
@@ -37,7 +42,7 @@ export async function signIn() {
   return hasSession();
 }
 
-function hasSession() {
+export function hasSession() {
   return storage.getItem(KEY) !== null;
 }
 
@@ -51,8 +56,8 @@ async function askForSession(path, options) {
 }
 
 function keepSession({ session, ...given }) {
-  storage.setItem(KEY, session);
   storage.setItem(RIGHTS_KEY, JSON.stringify(given));
+  storage.setItem(KEY, session);
   // A browser may otherwise delete the storage when its disk is nearly full.
   if (IS_PAIRED) navigator.storage?.persist?.().catch(() => {});
 }
@@ -75,14 +80,17 @@ function authorization() {
 }
 
 async function request(path, signal, more = {}) {
+  const headers = authorization();
   let response;
   try {
-    response = await fetch(path, { headers: authorization(), signal, cache: "no-store", ...more });
+    response = await fetch(path, { headers, signal, cache: "no-store", ...more });
   } catch (error) {
     if (signal?.aborted) throw error;
     throw new ApiError(0, { code: "unavailable", detail: "cannot reach the node", hint: "check it with formation status" });
   }
   if (response.ok) return response;
+  // Another window has signed in again meanwhile.
+  if (response.status === 401 && hasSession() && headers.authorization !== authorization().authorization) return request(path, signal, more);
   throw new ApiError(response.status, await response.json().catch(() => ({})));
 }
 
@@ -96,15 +104,21 @@ export async function post(path, body) {
 
 /** Yield the chunks of a streaming response. Throws if the connection breaks. */
 export async function* pieces(path, signal) {
-  const reader = (await request(path, signal)).body.getReader();
+  const { id } = await (await post("feeds", `/${path}`)).json();
+  // This also runs when the page is closed, which its timers do not outlive.
+  const close = () => request(`feeds/${id}`, undefined, { method: "DELETE", keepalive: true }).catch(() => {});
+  if (signal.aborted) close();
+  signal.addEventListener("abort", close);
   try {
     for (;;) {
-      const { done, value } = await reader.read();
-      if (done) return;
-      yield value;
+      const response = await request(`feeds/${id}`, AbortSignal.any([signal, AbortSignal.timeout(FEED_TIMEOUT_MS)]));
+      if (response.status === 204) return;
+      const bytes = new Uint8Array(await response.arrayBuffer());
+      if (bytes.length) yield bytes;
+      await new Promise((resolve) => setTimeout(resolve, bytes.length ? FEED_BUSY_MS : FEED_IDLE_MS));
     }
   } finally {
-    reader.cancel().catch(() => {});
+    signal.removeEventListener("abort", close);
   }
 }
 

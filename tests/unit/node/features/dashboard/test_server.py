@@ -14,6 +14,7 @@ import trio
 
 from formation.core.errors import HostError
 from formation.core.intent import LIFETIME_MS
+from formation.node.features.dashboard.feeds import IDLE_S_MAX
 from formation.node.features.dashboard.responses import web_files
 from formation.node.features.dashboard.server import PORT, USE_INTERVAL_S, Dashboard
 from formation.node.features.dashboard.sessions import SESSION_LIFETIME_S, TICKET_LIFETIME_S, BrowserSession, Grant, Identity
@@ -71,8 +72,9 @@ async def test_only_static_files_are_served_without_a_session(tmp_path: Path, au
         policy = dict(part.strip().partition(" ")[::2] for part in page.headers["content-security-policy"].split(";"))
         assert (policy["default-src"], policy["script-src"], policy["frame-ancestors"]) == ("'none'", "'self'", "'none'")
         for path in web_files():
-            assert (await at.browser.get(path)).headers["x-content-type-options"] == "nosniff"
-        for path in ("/v1/status", "/v1/vms", "/v1/events", "/tasks", "/apps/shop"):
+            answer = await at.browser.get(path)
+            assert (answer.status, answer.headers["x-content-type-options"]) == (200, "nosniff")
+        for path in ("/v1/status", "/v1/vms", "/v1/events", "/tasks", "/apps/shop", "/settings", "/feeds"):
             assert (await at.browser.get(path)).error() == (401, "denied")
             assert (await at.browser.get(path, authorization="Bearer ")).error() == (401, "denied")
         for path in ("/run.py", "/../run.py", "/web/main.js", "/metrics"):
@@ -82,7 +84,7 @@ async def test_only_static_files_are_served_without_a_session(tmp_path: Path, au
 def test_the_page_loads_nothing_from_other_hosts() -> None:
     """It also uses no API that turns text into markup or code."""
     for path, (_, data) in web_files().items():
-        text = data.decode().replace("http://www.w3.org/2000/svg", "")
+        text = re.sub(r"http://www.w3.org/2000/svg|://(USER@)?HOST/", "", data.decode())
         assert "//" not in re.sub(r"^\s*//.*$|(?<=[;,{]) //.*$", "", text, flags=re.MULTILINE).replace("/u", ""), path
         assert not re.search(r"innerHTML|outerHTML|insertAdjacent|document\.write|\beval\b|new Function", text), path
         named = re.findall(r'(?:src|href|from)=?\s*"(?:\./)?([\w.]+\.\w+)"', text)
@@ -168,6 +170,51 @@ async def test_a_paired_device_reads_only_its_accounts_guests(tmp_path: Path, au
             assert (await phone.get(f"/v1/vms/{vm_id}/use", authorization=f"Bearer {secret}")).status == status
 
 
+async def test_a_session_on_loopback_reads_only_its_accounts_guests(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with running(tmp_path) as nodes:
+        vm_id, _ = await nodes.boot()
+        at, sessions = clients_of(nodes), nodes[0].dashboard.sessions
+        for key, status in ((USER, 200), (OTHER, 403), (None, 403)):
+            identity = key and Identity(uid=0, place=PLACE | {"account": key.account_id}, public_key=key.public_key)
+            ticket, _ = sessions.issue(BrowserSession(grant=Grant(address="http://127.0.0.1:4790", identity=identity)))
+            secret, _ = await sessions.sign_in(ticket, is_tls=False)
+            assert (await at.browser.get(f"/v1/vms/{vm_id}/logs", "tail=9", authorization=f"Bearer {secret}")).status == status
+
+
+async def test_a_name_that_two_sessions_share_revokes_neither(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with one_node(tmp_path) as at:
+        phones = [await at.sign_in(name="phone") for _ in range(2)]
+        first = (await at.operator.get("/v1/dashboard/sessions")).json()[0]["id"]
+        for name, status, expected in (("phone", 409, [200, 200]), (first, 200, [401, 200]), ("phone", 200, [401, 401])):
+            assert (
+                await at.operator.post("/v1/dashboard/revocations", json.dumps({"sessions": [name]}).encode())
+            ).status == status
+            assert [(await at.browser.get("/v1/status", **phone)).status for phone in phones] == expected
+
+
+async def test_a_feed_has_all_kept_lines_for_its_session_until_nobody_asks(tmp_path: Path, autojump_clock: Clock) -> None:
+    async with running(tmp_path) as nodes, trio.open_nursery() as nursery:
+        await nursery.start(nodes[0].dashboard.feeds.run)
+        vm_id, guest = await nodes.boot()
+        await guest.console.feed(b"first\n" + b"more\n" * 10_001)
+        at = clients_of(nodes)
+        owner, other = await at.sign_in({vm_id: nodes.permit(vm_id)}), await at.sign_in()
+        request = f"/v1/vms/{vm_id}/logs?tail=all&follow=1".encode()
+        for body, headers in ((request, other), (b"/v1/accounts", owner)):
+            assert (await at.browser.post("/feeds", body, **headers)).error() == (403, "denied")
+        path = f"/feeds/{(await at.browser.post('/feeds', request, **owner)).json()['id']}"
+        await trio.sleep(1)
+        assert (await at.browser.get(path, **other)).status == 404
+        assert (await at.browser.get(path, **owner)).body.startswith(b"first\n")
+        await guest.console.feed(b"last\n")
+        await trio.sleep(1)
+        answer = await at.browser.get(path, **owner)
+        assert (answer.body, answer.headers["x-accel-buffering"]) == (b"last\n", "no")
+        await trio.sleep(IDLE_S_MAX + 1)
+        assert (await at.browser.get(path, **owner)).status == 404
+        nursery.cancel_scope.cancel()
+
+
 async def test_usage_is_polled_until_the_browser_disconnects(tmp_path: Path, autojump_clock: Clock) -> None:
     asked_s: list[float] = []
 
@@ -182,7 +229,9 @@ async def test_usage_is_polled_until_the_browser_disconnects(tmp_path: Path, aut
         vm_id, vm = await nodes.boot()
         vm.guest.programs[USAGE_COMMAND.arguments[0]] = use
         at = clients_of(nodes)
-        async with at.browser.open("GET", f"/v1/vms/{vm_id}/use", headers=await at.sign_in()) as call:
+        async with at.browser.open(
+            "GET", f"/v1/vms/{vm_id}/use", headers=await at.sign_in({vm_id: nodes.permit(vm_id)})
+        ) as call:
             await call.until(b"end\n")
             await call.until(b"end\n")
             assert asked_s[1] - asked_s[0] == pytest.approx(USE_INTERVAL_S, abs=0.2)
