@@ -93,7 +93,6 @@ def test_the_app_returns_from_s3_although_uploads_and_pruning_were_killed(tmp_pa
                     "add",
                     "cloud",
                     location,
-                    "--create",
                     "--keep-hourly=0",
                     "--keep-daily=0",
                     "--keep-monthly=0",
