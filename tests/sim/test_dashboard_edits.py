@@ -4,6 +4,7 @@ import json
 import shutil
 import socket
 from functools import partial
+from pathlib import PurePath
 from types import SimpleNamespace
 
 import pytest
@@ -19,8 +20,11 @@ from formation.cli.dashboard.pasted import stored_compose, version_of
 from formation.cli.dashboard.project_place import find_place
 from formation.cli.dashboard.resumption import resume
 from formation.cli.dashboard.watch import Watch
+from formation.client.backups.folders import choose_folder
 from formation.core.errors import ConflictError, DeniedError, FormationError, UnavailableError, UsageError
+from formation.core.share import folder_share_name
 from tests.sim.test_app_backups import APP, DB, play
+from tests.sim.test_recover_libraries import MEDIA, check, fake_restic
 
 pytestmark = pytest.mark.slow
 
@@ -232,3 +236,31 @@ def test_an_open_page_follows_prunings_and_the_clusters_points(tmp_path):
         assert await do(listed) < count
 
     play(story)
+
+
+def decline(lines, _title, *, verb, plan, cautions):
+    lines += (line for line in (*plan, *cautions) if MEDIA in line)
+    raise ConflictError(f"{verb} is declined", hint="")
+
+
+def test_a_restore_plans_a_library_as_the_page_has_chosen():
+    async def story(owner):
+        fake_restic(owner)
+        await owner.set_up([])
+
+        def back_up(cloud):
+            choose_folder(cloud, folder_share_name(PurePath(MEDIA)), is_included=True)
+            cloud.backups.targets.add("usb", str(owner.world.folder / "usb"), drill_every_s=0)
+            cloud.apps.backup(APP)
+            return cloud.apps.list_backups(APP, source="usb")
+
+        at = (await owner.run("back up", back_up))[-1]["at"]
+        shown = {}
+        for folders in ("keep", "overwrite"):
+            lines, action = shown.setdefault(folders, []), {"kind": "restore", "app": APP, "at": at, "folders": folders}
+            channel = SimpleNamespace(**vars(CONFIRMING) | {"confirm": partial(decline, lines)})
+            await owner.run("tap", lambda cloud, action=action, channel=channel: Actions(cloud, channel, action).run())
+        assert shown["keep"] == [f"host folder {MEDIA} is not restored, and stays as it is"]
+        assert shown["overwrite"][0].startswith(f"host folder {MEDIA}: 1 file")
+
+    check(story)

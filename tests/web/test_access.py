@@ -126,7 +126,9 @@ def test_only_a_link_that_allows_actions_acts_and_only_until_it_is_revoked(forma
         ("name: other\n", "another name than shop"),
     ],
 )
-def test_a_pasted_file_is_granted_no_access_to_the_host(formation, lines, refusal):
+def test_a_pasted_file_is_granted_no_access_to_the_host(formation, tmp_path, lines, refusal):
+    (tmp_path / ".ssh").mkdir()
+    (tmp_path / ".ssh/id").write_text("ed25519")
     compose = WEB + lines.replace("KEY", str(formation.network.nodes[0].folder / "account.key"))
     with closing(sign_in(formation.json("dashboard", "--allow-actions"))) as window:
         task = outcome_of(window, kind="deploy", app="shop", compose=compose)

@@ -9,9 +9,9 @@ import { taskPanel } from "./task.js";
 import { dateTime } from "./text.js";
 
 const FOLDER_MODES = [
-  ["missing", "Libraries: put back missing files"],
-  ["overwrite", "Libraries: also replace changed files"],
-  ["keep", "Libraries: leave as they are"],
+  ["missing", "Folders: state and missing files"],
+  ["overwrite", "Folders: also changed files"],
+  ["keep", "Folders: leave as they are"],
 ];
 const IMAGE_STATES = {
   current: ["good", "current"],
@@ -119,7 +119,7 @@ function backupPanel({ model, app, feed, details, button }) {
   // As in `app restore`, the default is no point in the cluster: the newest ones have the mistake that is to be undone.
   const at = times.has(feed.at) ? feed.at : (rows.find((row) => row.is_at_target)?.at ?? "");
   const choices = [...times].map(([value, same]) => [value, `${dateTime(same[0].taken_ms)}, ${same.map((row) => row.source).join(", ")}`]);
-  const hasLibrary = model.rights.may_act && (app.data ?? []).some((place) => place.kind === "library");
+  const hasFolders = model.rights.may_act && (app.data ?? []).some((place) => ["library", "state folder", "state file"].includes(place.kind));
   const drill = (each) =>
     h("li", { key: each.target }, [
       h("div", null, `Restore from ${each.target}: `, h(each.is_failing ? "span.bad" : "span", null, each.text)),
@@ -135,7 +135,7 @@ function backupPanel({ model, app, feed, details, button }) {
     rows.length
       ? h("div.buttons", { key: "past" }, [
           select("Backup", at ? choices : [["", "Choose a time"], ...choices], at, (value) => feed.choose({ at: value })),
-          at !== "" && hasLibrary && select("How to restore libraries", FOLDER_MODES, feed.folders, (folders) => feed.choose({ folders })),
+          at !== "" && hasFolders && select("How to restore host folders", FOLDER_MODES, feed.folders, (folders) => feed.choose({ folders })),
           at !== "" && [button("Open a copy", "open", { at }), button("Restore", "restore", { at, folders: feed.folders })],
         ])
       : !error && h("p.aside", null, feed.backups ? "There is no backup to restore yet." : "Listing the backups…"),
