@@ -121,6 +121,6 @@ def test_a_deleted_files_damaged_backup_is_repaired_from_the_other_target(tmp_pa
         formation("app", "backup", "album")
         (photos / "video").unlink()
         flip(max(tmp_path.glob("usb/folders/*/data/*/*"), key=lambda path: path.stat().st_size))
-        assert "damaged" in output(formation("backup", "target", "check", "usb", status=None))
+        assert "usb has lost" in output(formation("backup", "target", "check", "usb", status=1))
         assert "at usb were repaired" in output(formation("app", "backup", "album"))
         output(formation("backup", "target", "check", "usb"))
