@@ -254,7 +254,7 @@ async def test_no_deps_waits_for_no_dependency_and_wait_has_the_exit_status(proj
         assert await compose("ps --services --orphans=false") == "db\nweb\n"
         await me.nodes.submit(close_event(me.vms["shop-db"], Desired.PAUSED), me.vms["shop-db"].vm_id)
         await eventually(lambda: me.vms["shop-db"].status.phase == "paused")
-        await compose("pause db", 1)
+        await compose("pause db")
         await compose("create tests")
         await compose("start tests")
         assert await compose("wait --down-project tests", 3) == "shop-tests exited with code 3\n"
