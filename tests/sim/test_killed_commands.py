@@ -46,7 +46,6 @@ def test_a_killed_down_with_volumes_leaves_no_login():
         await store_logins(world[0].owners, USER.account_id, logins)
         assert stored_logins(world[0].owners, USER.account_id, APP)
         world.quiet.add("db")
-        world.checks.ended.set()
         with pytest.raises(Interrupted):
             await user._terminal.run(lambda cloud: cloud.apps.down(APP, volumes=True), 0, intent_count_max=1, kills=True)
         await eventually(lambda: world[0].state.view.app(USER.account_id, APP) is None)
