@@ -27,7 +27,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     disk_id: str
     """The retained set that the file becomes."""
     previous_disk_id: str
-    """The retained set that still has the file if the node was interrupted while it took the volume."""
+    """The retained set that still has the file if the node has not finished taking the volume, or the VM's recovery."""
 
 
 class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -81,15 +81,16 @@ class NamedVolumes:
         self._restoring = self.data_dir / RESTORING_FOLDER
         self._lock = trio.Lock()
         self._woken = trio.Event()
-        self._released: set[str] = set()
-        """The disk ids of the releases that are done but not reported."""
+        self._released: dict[str, bool] = {}
+        """By disk id, the releases that are done but not reported, and whether the file was still to be restored here."""
 
     async def run(self) -> None:
         """Release the volumes of VMs without a process, report releases and delete removed volumes, until cancelled."""
         while True:
             self._woken = trio.Event()
             volumes = self.state.view.volumes()
-            self._released &= {release.disk_id for volume in volumes for release in volume.releases}
+            owed = {release.disk_id for volume in volumes for release in volume.releases}
+            self._released = {disk_id: is_unrestored for disk_id, is_unrestored in self._released.items() if disk_id in owed}
             for volume in volumes:
                 try:
                     await self._settle(volume)
@@ -156,6 +157,7 @@ class NamedVolumes:
                 name=volume.name, owner=volume.owner, only_on=volume.only_on, reason=LEFT_BY_VOLUME, volume_id=volume.volume_id
             )
             await self.mirror_notes.note(volume, "released", release.disk_id)
+            is_unrestored = self._awaits_restore(volume, release.vm_id)
             if not self._has_file(release.disk_id, volume):
                 if volume.name in self.hypervisor.volumes(release.vm_id):
                     await self._move_out(release.vm_id, volume.name, release.disk_id, origin)
@@ -167,9 +169,15 @@ class NamedVolumes:
                     # The file is lost. The empty set records that, and is where the operator can put it back.
                     await self.retention.open_set(release.disk_id, origin)
             await self.retention.forget_disk(release.vm_id, volume.name)
-            self._released.add(release.disk_id)
+            self._released[release.disk_id] = is_unrestored
         await self.on_changed()
         self._woken.set()
+
+    def _awaits_restore(self, volume: VolumeRecord, vm_id: str) -> bool:
+        """Whether a VM has no disks here, and would have got the volume from the point that its next VM can use too."""
+        backup_set = self.state.view.backup_set(vm_id)
+        is_head = backup_set is not None and volume.point is not None and backup_set.head == volume.point
+        return is_head and not self.retention.has_disks(vm_id)
 
     async def _move_out(self, vm_id: str, name: str, disk_id: str, origin: Origin) -> None:
         with trio.CancelScope(shield=True):
@@ -180,8 +188,9 @@ class NamedVolumes:
     def _describe(self, volume: VolumeRecord, release: Release) -> VolumeReleased:
         report = partial(VolumeReleased, volume_id=volume.volume_id, disk_id=release.disk_id)
         if not self._has_file(release.disk_id, volume):
-            # Without a write or a point, the state would take the volume for a new one.
-            return report(used_mib=0, written_ms=int(volume.point is None and release.disk_id in self.retention.origins))
+            # Without a write, the state would take the volume for a lost one, or for a new one if it has no point either.
+            has_lost_file = volume.point is None and release.disk_id in self.retention.origins
+            return report(used_mib=0, written_ms=int(has_lost_file or self._released.get(release.disk_id, False)))
         path = self._path(release.disk_id, volume.name)
         with disk_errors(path):
             found = describe(release.disk_id, Origin(), (path,))
@@ -321,7 +330,9 @@ class NamedVolumes:
         origin = self.retention.origins.get(disk_id)
         if origin is not None and origin.vm_id:
             is_forgotten = origin.reason in (UNKNOWN_VM, NOT_IN_SPEC) and self.state.view.vm(origin.vm_id) is None
-            return is_forgotten and origin.owner == volume.owner
+            is_chosen = any(each.previous_disk_id == disk_id for each in volume.releases)
+            may_take = is_forgotten or (is_chosen and is_within(volume.only_on, origin.only_on))
+            return may_take and origin.owner == volume.owner
         return origin is not None and origin.owner in ("", volume.owner)
 
     async def _vacate(self, disk_id: str, volume: VolumeRecord) -> None:

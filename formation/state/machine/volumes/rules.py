@@ -514,14 +514,17 @@ class VolumeRules:
             self.volumes.put(detached)
             return
         disk_id, node_id = release_disk_id(volume.volume_id, op.stamp), "" if cell.placed is None else cell.placed[0]
-        releases = volume.releases
+        releases, recovery = volume.releases, spec.recovery
+        # If the VM has moved, a missing file does not mean that the volume was never written.
+        previous = volume.disk_id or ("" if node_id == volume.node_id else disk_id)
+        # The VM may not have carried out its recovery. Then the release or the volume's next VM does.
+        is_lasting = self.has_level(Capability.LASTING_SOURCE.since)
+        if is_lasting and recovery is not None and recovery.disk_id and node_id in ("", recovery.node_id):
+            node_id, previous = recovery.node_id, recovery.disk_id
         if node_id:
-            # If the VM has moved, a missing file does not mean that the volume was never written.
-            previous = volume.disk_id or ("" if node_id == volume.node_id else disk_id)
             releases += (Release(node_id=node_id, vm_id=op.object_id, disk_id=disk_id, previous_disk_id=previous),)
-        elif spec.recovery is not None and (point := self._chosen_point(volume, spec.recovery)) is not None:
-            # The VM has not carried out its recovery, so the volume's next VM does.
-            detached, node_id = replace(detached, point=point), spec.recovery.node_id
+        if recovery is not None and (is_lasting or not node_id) and (point := self._chosen_point(volume, recovery)):
+            detached, node_id = replace(detached, point=point), node_id or recovery.node_id
         changes = {"releases": releases[-RELEASE_COUNT_MAX:], "only_on": spec.only_on, "used_mib": 0, "written_ms": 0}
         self.volumes.put(replace(detached, node_id=node_id, disk_id=disk_id, **changes))
 

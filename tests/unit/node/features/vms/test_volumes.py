@@ -11,7 +11,7 @@ from formation.backup.key_bundle import seal_bundle
 from formation.backup.keyring import open_keyring
 from formation.core.codec import encode
 from formation.core.errors import ConflictError, HostError
-from formation.core.event import VmDeleted, VmDesired, VmRecovered, VmSubmitted, VolumeAdded, VolumeGrown
+from formation.core.event import VmDeleted, VmDesired, VmRecovered, VmRecoveredFromPoint, VmSubmitted, VolumeAdded, VolumeGrown
 from formation.core.event.volumes import (
     VolumeAttached,
     VolumeCreated,
@@ -20,10 +20,13 @@ from formation.core.event.volumes import (
     VolumeKept,
     VolumeRecovered,
 )
-from formation.core.model.copies import CopyPolicy
+from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.spec import Desired, VolumeSpec
 from formation.node.features.volumes.disks import DiskPermit
 from formation.pack.guest import AGENT_PROGRAM
+from formation.vmm.lifecycle import reconciler
+from formation.vmm.machine.steps import Step
+from formation.vmm.plan import next_step
 from tests.sim.machines import cluster
 from tests.unit.node.nodes import NO_IMAGE, USER, advertised, eventually
 
@@ -284,3 +287,61 @@ async def test_a_vm_that_fails_over_keeps_its_named_volume(tmp_path, autojump_cl
         await nodes.submit(VmDeleted(), first)
         second = await run(nodes, "second")
         assert (nodes.holder(second), nodes.rows(second)) == (new_home, rows)
+
+
+async def _two_points(nodes):
+    """Return a VM, the number of its point with one row, and that row. A later point has two."""
+    first, row = await first_user(nodes, copies=COPIES, on=None)
+    copier = nodes[nodes.holder(first)].vmm.copies.copier
+    number = (await copier.copy_now(first)).number
+    nodes.write(first)
+    await copier.copy_now(first)
+    await nodes.await_others()
+    return first, number, row
+
+
+@pytest.mark.parametrize("is_placed", [False, True])
+async def test_a_volume_keeps_the_disks_chosen_for_a_vm_that_is_deleted_before_it_starts(
+    tmp_path, autojump_clock, monkeypatch, is_placed
+):
+    async with cluster(tmp_path) as nodes:
+        first, row = await first_user(nodes, on=None)
+        home = nodes.holder(first)
+        other = next(index for index in nodes.running if index != home)
+        await nodes.submit(VmRecovered(node_id=nodes.keys[other].node_id), first)
+        await eventually(lambda: nodes.runs_on(first) == [other] and row in nodes.retained_rows())
+        (old,) = (await nodes.client(0).get("/v1/disks")).json()["disks"]
+
+        with monkeypatch.context() as patch:
+            _block_steps(patch, {Step.HOLD, Step.ADMIT} if is_placed else {Step.CLAIM})
+            await nodes.submit(VmRecovered(node_id=old["node_id"], disk_id=old["id"]), first)
+            await trio.sleep(10)
+            assert nodes.holder(first) == (home if is_placed else None)
+            await nodes.submit(VmDeleted(), first)
+        await released(nodes)
+        second = await run(nodes, "second")
+        assert (nodes.holder(second), nodes.rows(second)) == (home, [row])
+
+
+async def test_a_volume_keeps_the_point_chosen_for_a_vm_that_is_deleted_before_its_restore(
+    tmp_path, autojump_clock, monkeypatch
+):
+    async with cluster(tmp_path) as nodes:
+        first, number, row = await _two_points(nodes)
+        target = next(index for index in nodes.running if index != nodes.holder(first))
+        node_id, keyring = nodes.keys[target].node_id, open_keyring(nodes[0].state.view.backup_set(first).sealed_keys, USER)
+        await nodes[0].vmm.copies.keys.deliver(first, node_id, seal_bundle([keyring], node_id))
+
+        with monkeypatch.context() as patch:
+            _block_steps(patch, {Step.RESTORE})
+            await nodes.submit(VmRecoveredFromPoint(node_id=node_id, point=PointRef(first, number)), first)
+            await eventually(lambda: nodes.holder(first) == target)
+            await trio.sleep(5)
+            await nodes.submit(VmDeleted(), first)
+        await released(nodes)
+        second = await run(nodes, "second")
+        assert (nodes.holder(second), nodes.rows(second)) == (target, [row])
+
+
+def _block_steps(patch, steps):
+    patch.setattr(reconciler, "next_step", lambda *given: None if (step := next_step(*given)) in steps else step)
