@@ -38,7 +38,7 @@ from formation.core.model.secret import Secret, Secrets, encode_secrets, private
 from formation.core.model.sharing import Limits, SharingPolicy
 from formation.core.model.workload.private import PrivateConfig, PrivateFile
 from formation.core.model.workload.reasons import RESTORED
-from formation.core.spec import FailoverPolicy, VolumeSpec, WhenCutOff
+from formation.core.spec import FailoverPolicy, PortMap, VolumeSpec, WhenCutOff
 from formation.state.change_feed import Level
 from formation.vmm.copies.keys import KEEP_UNUSED_S, PROTOCOL, KeyRequest
 from formation.vmm.copies.restorer import UNREACHABLE_S_MAX, WITHHELD_S_MAX
@@ -436,3 +436,17 @@ async def test_a_node_that_is_no_longer_a_standby_loses_the_keys(tmp_path, autoj
             request = encode(KeyRequest(vm_id, vm_id, b""))
             with pytest.raises(DeniedError):
                 await nodes[index].p2p.request(nodes.keys[home].node_id, PROTOCOL, request, response_size_max_bytes=4096)
+
+
+@pytest.mark.deep("faults")
+async def test_a_vm_fails_over_to_a_node_without_its_copy_if_the_holder_has_its_port_in_use(tmp_path, autojump_clock):
+    ports = (PortMap(80, "tcp", 8080),)
+    async with cluster(tmp_path) as nodes:
+        vm_id = await copied_vm(nodes, publish=ports)
+        home, row = nodes.holder(vm_id), await commit(nodes, vm_id)
+        (holder,) = (index for index in nodes.running if nodes.keys[index].node_id in backups(nodes, vm_id).holders)
+        await nodes.run_vm("other", failover_s=0, publish=ports, require={"node": f"n{holder}"})
+        await nodes.cut_power(home)
+        await eventually(lambda: nodes.holder(vm_id) != home, 5 * AFTER_S)
+        await nodes.settle(vm_id)
+        assert (nodes.holder(vm_id) != holder, nodes.rows(vm_id)) == (True, [row])
