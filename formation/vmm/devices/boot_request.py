@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from formation.core.codec import encode, sha256
 from formation.core.model.copies import is_automatic
 from formation.core.model.secret import Secrets
@@ -15,6 +17,7 @@ from formation.pack.guest import NAME_SERVER, VmGuestConfig, vm_config_cpio
 from formation.vmm.dependencies import Image
 from formation.vmm.hypervisor.hardware import Size, Volume
 from formation.vmm.hypervisor.interface import MAINTENANCE_MARK, BootRequest
+from formation.vmm.machine.start_order import outlasting_names
 
 # A VM that has reserved this much gains more from fewer TLB misses than its node does from the last free pages.
 HUGE_PAGES_MEMORY_MIB_MIN = 2048
@@ -74,8 +77,10 @@ def boot_request(
     )
 
 
-def guest_config(vm_id: str, spec: VmSpec, nic: NicLease | None, secrets: Secrets | None) -> VmGuestConfig:
-    """Return the configuration of a VM's guest, or of a container."""
+def guest_config(
+    vm_id: str, spec: VmSpec, nic: NicLease | None, secrets: Secrets | None, *, containers: Iterable[VmSpec] = ()
+) -> VmGuestConfig:
+    """Return the configuration of a VM's guest, or of one of an app VM's `containers`."""
     mesh = nic.mesh if nic is not None else None
     known, private = (secrets.named, secrets.private) if secrets is not None else ((), PrivateConfig())
     ports = spec.host_ports
@@ -121,7 +126,7 @@ def guest_config(vm_id: str, spec: VmSpec, nic: NicLease | None, secrets: Secret
         post_start=private.post_start or (),
         pre_stop=private.pre_stop or (),
         dependency_names=targets_of(spec),
-        stops_before=tuple(each.name for each in spec.depends_on if spec.runs_in and each.name != spec.runs_in),
+        stops_before=outlasting_names(spec, containers) if spec.runs_in else (),
     )
 
 

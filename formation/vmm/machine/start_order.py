@@ -41,6 +41,18 @@ class Unmet:
     wait_s_max: float
 
 
+def outlasting_names(spec: VmSpec, containers: Iterable[VmSpec]) -> tuple[str, ...]:
+    """Return the names of the containers that must stop after one, also those that it needs only through a finished job."""
+    named = [(name, each) for each in containers for name in targets_of(each)]
+    found: dict[str, None] = {}
+    waiting = [spec]
+    while waiting:
+        names = [each.name for each in waiting.pop().depends_on if each.name not in (*found, spec.runs_in, *targets_of(spec))]
+        found |= dict.fromkeys(names)
+        waiting += (each for name, each in named if name in names)
+    return tuple(found)
+
+
 def dependencies_of(spec: VmSpec) -> tuple[Dependency, ...]:
     """Return what a boot waits for. In maintenance, that is only the servers of the VM's shared volumes."""
     if not spec.is_in_maintenance:

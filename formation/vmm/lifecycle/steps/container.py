@@ -19,7 +19,7 @@ from formation.core.model.workload.guest import EXPORTS_DIRECTORY, ServiceRestar
 from formation.core.own_names import own_name
 from formation.core.spec import ROOT_DISK, Desired, VmPhase, VmRecord
 from formation.core.spec.architectures import running_image
-from formation.core.spec.containers import enclosing_vm_id, mounted_volumes
+from formation.core.spec.containers import containers_of, enclosing_vm_id, mounted_volumes
 from formation.core.spec.mirrors import mirror_of, uses_folders
 from formation.pack.guest.container import container_cpio
 from formation.state.change_feed import Level
@@ -210,7 +210,8 @@ class ContainerSteps:
         try:
             serials = await self._apps.upkeeps[guest.vm_id].plug(digest, image.layer_paths)
             await self._apps.networks.prepare(guest.process, vm_id)
-            config = guest_config(vm_id, spec, context.net.lease(vm_id), secrets)
+            containers = (each.spec for each in containers_of(app.vm_id, self._state.view.vms()))
+            config = guest_config(vm_id, spec, context.net.lease(vm_id), secrets, containers=containers)
             host = None
             if is_on_host(guest.process):
                 options, host = await context.attachments().provide(record, guest)

@@ -6,6 +6,7 @@ import msgspec
 
 from formation.core.codec import encode, sha256
 from formation.core.model.process import ProcessSpec
+from formation.core.model.workload.job import JobSpec
 from formation.core.model.workload.member import AppMember, Dependency
 from formation.core.scaling import Scaling
 from formation.core.spec import PortMap
@@ -39,3 +40,11 @@ def test_a_shutdown_waits_for_the_dependents_of_a_replica() -> None:
     assert total_stop_timeout_s([web, api]) == 90 + 2 * LEVEL_MARGIN_S
     (name,) = guest_config("vm", web, None, None).stops_before
     assert name in guest_config("vm", api, None, None).dependency_names
+
+
+def test_a_database_outlasts_an_app_that_needs_it_only_through_a_job() -> None:
+    db = container("a", "db", depends_on=(Dependency(name="shop-web"),)).spec
+    migrate = container("b", "migrate", depends_on=(Dependency(name=db.name),), job=JobSpec()).spec
+    web = container("c", "web", depends_on=(Dependency(name=migrate.name),)).spec
+    assert web.name == "shop-web", "the cycle must end"
+    assert guest_config("vm", web, None, None, containers=(web, migrate, db)).stops_before == (migrate.name, db.name)
