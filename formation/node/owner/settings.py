@@ -164,7 +164,7 @@ class OwnerSettings:
                 # Otherwise the next start would restore the first owner. Only this file may have that one's proof.
                 await self._write(self._owners)
                 with disk_errors(self._first_path):
-                    await trio.Path(self._first_path).unlink(missing_ok=True)
+                    await trio.to_thread.run_sync(partial(self._first_path.unlink, missing_ok=True))
                 await self._write(owners)
             self._owners = owners
         self.on_change()
