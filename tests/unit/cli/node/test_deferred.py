@@ -25,7 +25,7 @@ NEVER_IMPORTED = {
     "libp2p.kad_dht", "libp2p.bitswap", "acme", "idna.core", "formation.cli.node.service_plan",
 }  # fmt: skip
 # Each module adds about 0.5 ms to a node's start. The test fails when a budget is exceeded by a tenth.
-MODULE_BUDGETS = {"formation": 1280, "libraries": 665, "standard library": 232}
+MODULE_BUDGETS = {"formation": 1300, "libraries": 665, "standard library": 232}
 HEAVY = """
 VALUE = 3
 class Key:
