@@ -209,7 +209,7 @@ class Selection:
     def _compare_machines(self, choice: Choice, eligible: Sequence[Found]) -> None:
         found = choice.found
         rivals = {each.writer for each in eligible}
-        first_ms = min(each.name.taken_ms for each in self._catalog.records if each.name.writer == found.writer)
+        first_ms = self._first_ms(found)
         is_named = bool(self._wanted.machine) or self._wanted.names(found.until_ms)
         newest_by_writer = {each.writer: each for each in reversed(self._lasts)}
         for other in newest_by_writer.values():
@@ -219,8 +219,8 @@ class Selection:
                 f"machine {other.machine} has also made backups of {found.backup.app}, the last at {time_text(other.until_ms)}"
             )
             # A new machine that ran `up` before the restore has made backups of an empty app.
-            is_successor = found.until_ms - first_ms < SETTLED_AFTER_MS and not is_named
-            loss = next(self._losses(other, found.backup), None) if is_successor else None
+            is_new = found.until_ms - first_ms < SETTLED_AFTER_MS and self._first_ms(other) < first_ms
+            loss = next(self._losses(other, found.backup), None) if is_new and not is_named else None
             if loss is not None:
                 message = f"the last backup by machine {found.machine} {loss.text} the one by machine {other.machine}"
                 choice.add_loss(f"{message}; --machine {_short_id(other)} chooses that one", self._wanted)
@@ -232,6 +232,10 @@ class Selection:
             else:
                 choice.notes.append(f"{text}; --machine {_short_id(other)} chooses that one")
                 choice.has_rival |= other.writer in rivals or (other.until_ms > found.until_ms and not is_named)
+
+    def _first_ms(self, found: Found) -> int:
+        """Return the time of the first backup by the same machine."""
+        return min(each.name.taken_ms for each in self._catalog.records if each.name.writer == found.writer)
 
     def _report_unreadable(self, choice: Choice) -> None:
         found = choice.found

@@ -65,6 +65,12 @@ def test_the_empty_app_of_a_new_machine_does_not_hide_the_old_data():
     assert "far smaller" in choose(backup(1), backup(2, 0, machine="shed"), here="shed").questions[0]
 
 
+def test_a_spare_that_has_rehearsed_a_restore_casts_no_doubt_on_a_young_machines_own_backup():
+    own = backup(1, 0, volume_id="vol-a"), backup(1.01, 0, volume_id="vol-a")
+    choice = choose(*own, backup(1.02, machine="cellar", volume_id="vol-b"))
+    assert (choice.found.backup.node_name, choice.losses, choice.has_rival) == ("attic", [], True)
+
+
 @pytest.mark.parametrize("mib", [None, 1])
 def test_a_loss_is_found_behind_later_backups_and_at_other_targets(mib):
     backups = backup(1), backup(2, at="nas"), *(backup(hour, mib) for hour in range(3, 9))
