@@ -325,6 +325,6 @@ def test_no_record_is_written_if_the_target_loses_a_pack_during_the_backup(site,
 
 def test_a_record_keeps_the_newer_fields_of_its_release_where_older_clients_do_not_look():
     release = AppRelease(number=1, created_ms=1, services=(), is_unattended=True, pending_services=("web",))
-    data = _encode_backup(AppBackup(app="shop", taken_ms=0, release=release, volumes=()))
+    data = _encode_backup(AppBackup(app="shop", taken_ms=0, release=release, volumes=()), None)
     assert not {"is_unattended", "pending_services"} & msgspec.json.decode(data)["release"].keys()
     assert _decode_backup(data).release == release

@@ -234,7 +234,7 @@ class Dashboard:
             await self._renew_permit(session, vm_id)
         is_permitted = vm_id in session.permits or vm_id in session.consoles
         if path.endswith(("/logs", "/use")) and session.grant.identity is None and not is_permitted:
-            hint = "run formation dashboard with the key of the VM's account"
+            hint = "sign in with the key of the VM's account: formation dashboard"
             raise DeniedError("this session has no account, so it cannot look into the VM", hint=hint)
         return session.permits.get(vm_id, ("", 0))[0]
 

@@ -26,7 +26,7 @@ from formation.core.linux.architecture import ARM64
 from formation.core.model.workload.gate import Gate
 from formation.core.spec import PortMap
 from formation.net.config.firewall import tap_of
-from formation.net.config.plan import MTU
+from formation.net.config.plan import LINK_MTU
 from formation.net.lease import NicLease
 from formation.net.linux.namespace import make_namespace, open_tap, remove_namespace, within
 from formation.net.mesh import MeshNic
@@ -272,7 +272,7 @@ def mesh() -> Iterator[MeshNic]:
 
 @needs_root
 async def test_mesh_interface_is_attached_and_survives_a_snapshot(bench: Bench, tmp_path: Path, mesh: MeshNic) -> None:
-    """Only the hypervisor has the tap open. It sees no host network and gets the mesh MTU."""
+    """Only the hypervisor has the tap open. It sees no host network and gets the link's MTU."""
     nic = msgspec.structs.replace(nic_of(), mesh=mesh)
 
     async def look() -> None:
@@ -288,7 +288,7 @@ async def test_mesh_interface_is_attached_and_survives_a_snapshot(bench: Bench, 
         with within(Path(f"/proc/{state.process.pid}/ns/net")), socket.socket() as asking:
             assert {name for _, name in socket.if_nameindex()} == {"lo", "world0", "slirp0", "bridge0", mesh.tap}
             wanted = struct.pack("16si20x", mesh.tap.encode(), 0)
-            assert struct.unpack("16si20x", fcntl.ioctl(asking, GET_MTU, wanted))[1] == MTU
+            assert struct.unpack("16si20x", fcntl.ioctl(asking, GET_MTU, wanted))[1] == LINK_MTU
 
     async with bench.run() as hypervisor:
         vm = await hypervisor.boot_vm(replace(bench.request(), nic=nic))
