@@ -27,6 +27,7 @@ from formation.net.nat.relay_server import RelayService
 from formation.net.nat.service import PathService
 from formation.node.observability.logs import set_up_logs
 from tests.e2e import reach_node
+from tests.e2e.nat_lab import MESH_PORT
 from tests.unit.net.mesh_values import NETWORK, member
 
 PING_TIMEOUT_S = 3.0
@@ -39,10 +40,12 @@ class Node(reach_node.Node):
 
     def __init__(self, config: dict[str, Any]) -> None:
         super().__init__(config)
-        self.who, folder = member(config["seed"]), Path(config["data_dir"])
+        self.who, folder = member(config["seed"], port=MESH_PORT), Path(config["data_dir"])
         folder.mkdir()
         write_key_file(folder / "tunnel.key", self.who.tunnel)
-        self.members = {int(seed): member(int(seed)).record(public_address=ip) for seed, ip in config["members"].items()}
+        self.members = {
+            int(seed): member(int(seed), port=MESH_PORT).record(public_address=ip) for seed, ip in config["members"].items()
+        }
         shortcut = KernelRelay(interface_of(self.who.node_id), rate_mbit=0) if config.get("by_kernel", True) else None
         self.relay = RelayService(
             p2p=self.p2p, is_member=lambda _: True, is_willing=lambda: config["is_relay"], shortcut=shortcut
