@@ -21,10 +21,9 @@ from formation.backup.index import Root, decrypt_root, encrypt_root
 from formation.backup.keyring import Keyring
 from formation.backup.objects import object_id
 from formation.backup.reader import restore_disk
-from formation.backup.source import BLOCK_SIZE_BYTES
+from formation.backup.source import BLOCK_SIZE_BYTES, blocks_in_use
 from formation.backup.store import ObjectStore, storage_errors
 from formation.backup.writer import write_point
-from formation.core.files.extents import next_data
 from formation.core.spec import ROOT_DISK
 
 
@@ -100,10 +99,7 @@ class _SparseFile:
     is_incremental: bool = False
 
     def blocks(self) -> Iterator[int]:
-        block = 0
-        while (at := next_data(self.fd, block * BLOCK_SIZE_BYTES)) is not None and at < self.size_bytes:
-            yield at // BLOCK_SIZE_BYTES
-            block = at // BLOCK_SIZE_BYTES + 1
+        return blocks_in_use(self.fd, self.size_bytes)
 
     def read(self, block: int) -> bytes:
         return os.pread(self.fd, BLOCK_SIZE_BYTES, block * BLOCK_SIZE_BYTES)

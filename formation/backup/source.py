@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from collections.abc import Iterator
 from typing import Protocol
 
@@ -31,3 +33,20 @@ class DiskSource(Protocol):
 
     def read(self, block: int) -> bytes:
         """Return one block; the last one may be short. Several threads may call this at once."""
+
+
+def blocks_in_use(fd: int, size_bytes: int) -> Iterator[int]:
+    """Yield the numbers of a file's blocks that are not entirely holes, in ascending order. Raises `OSError`."""
+    block = 0
+    while block * BLOCK_SIZE_BYTES < size_bytes:
+        try:
+            start = os.lseek(fd, block * BLOCK_SIZE_BYTES, os.SEEK_DATA)
+            end = min(os.lseek(fd, start, os.SEEK_HOLE), size_bytes)
+        except OSError as exc:
+            if exc.errno == errno.ENXIO:
+                return
+            raise
+        first = start // BLOCK_SIZE_BYTES
+        block = max(-(-end // BLOCK_SIZE_BYTES), first + 1)
+        if start < size_bytes:
+            yield from range(first, block)

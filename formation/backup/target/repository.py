@@ -108,10 +108,8 @@ class Repository:
             raise UnavailableError(f"the disk at {self._storage.location} was changed meanwhile", hint="try again")
         if not all(map(self.packs.is_whole, backup.roots)):
             raise UnavailableError(f"{self._storage.location} has not kept all that it was sent", hint="check its disk")
-        data, number = (
-            encode_record(backup, self._key, recipients, older),
-            max((each.number for each in self.backups()), default=0),
-        )
+        data = encode_record(backup, self._key, recipients, older)
+        number = max((each.number for each in self.backups()), default=0)
         if len(data) > RECORD_SIZE_MAX_BYTES:
             raise ConflictError("its secrets are too large for a backup", hint="move large files into an image or a volume")
         name = BackupName(self._app, self._key.writer, number + 1, backup.taken_ms, len(data))

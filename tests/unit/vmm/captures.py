@@ -11,9 +11,9 @@ from typing import Any
 import trio
 
 from formation.backup.source import BLOCK_SIZE_BYTES as BLOCK
+from formation.backup.source import blocks_in_use
 from formation.vmm.hypervisor.capture import Capture
 from formation.vmm.hypervisor.interface import Hypervisor, OpenChannel
-from formation.vmm.hypervisor.process.disk_files import blocks_in_use
 from formation.vmm.hypervisor.process.layout import disk_file
 from formation.vmm.hypervisor.process.vm_directory import volume_names_in
 from tests.unit.vmm.machines import VM

@@ -19,7 +19,7 @@ from tempfile import TemporaryFile
 
 import trio
 
-from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
+from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource, blocks_in_use
 from formation.core.clock import NS_PER_MS, Clock
 from formation.vmm.hypervisor.capture import Capture, CaptureInterruptedError, expired_marks, make_token, reader_of
 from formation.vmm.hypervisor.hardware import ROOT_DISK
@@ -27,7 +27,6 @@ from formation.vmm.hypervisor.process.disk_files import (
     DiskFile,
     LiveDisk,
     block_digest,
-    blocks_in_use,
     check_scratch_space,
     clone_file,
     flush_disks,

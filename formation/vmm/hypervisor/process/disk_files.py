@@ -28,7 +28,7 @@ from tempfile import TemporaryFile
 import trio
 
 from formation.backup.incomplete_disk import read_trailer, still_restoring
-from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK, DiskSource
+from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK, DiskSource, blocks_in_use
 from formation.core.errors import HostError
 from formation.core.files.starvation import raise_if_starved
 from formation.core.units import MIB, format_size
@@ -61,23 +61,6 @@ def read_errors(name: str) -> Iterator[None]:
         raise_if_starved(exc)
         hint = "free space on the node's disk" if exc.errno in (errno.ENOSPC, errno.EDQUOT) else "see dmesg on the node"
         raise HostError(f"cannot capture disk {name}: {exc.strerror or exc}", hint=hint) from exc
-
-
-def blocks_in_use(fd: int, size_bytes: int) -> Iterator[int]:
-    """Yield the numbers of a file's blocks that are not entirely holes, in ascending order. Raises `OSError`."""
-    block = 0
-    while block * BLOCK_SIZE_BYTES < size_bytes:
-        try:
-            start = os.lseek(fd, block * BLOCK_SIZE_BYTES, os.SEEK_DATA)
-            end = min(os.lseek(fd, start, os.SEEK_HOLE), size_bytes)
-        except OSError as exc:
-            if exc.errno == errno.ENXIO:
-                return
-            raise
-        first = start // BLOCK_SIZE_BYTES
-        block = max(-(-end // BLOCK_SIZE_BYTES), first + 1)
-        if start < size_bytes:
-            yield from range(first, block)
 
 
 def block_digest(data: bytes) -> bytes | None:

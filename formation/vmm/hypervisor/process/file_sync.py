@@ -18,13 +18,13 @@ from pathlib import Path
 
 import trio
 
-from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK
+from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK, blocks_in_use
 from formation.core.errors import HostError
 from formation.core.files.extents import punch_hole
 from formation.core.files.os_errors import CHECK_SPACE, host_errors
 from formation.core.units import GIB
 from formation.p2p.transport import ByteStream
-from formation.vmm.hypervisor.process.disk_files import block_digest, blocks_in_use
+from formation.vmm.hypervisor.process.disk_files import block_digest
 from formation.vmm.hypervisor.process.migrate import LineReader
 from formation.vmm.hypervisor.process.seed import Digests
 

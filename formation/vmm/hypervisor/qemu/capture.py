@@ -32,7 +32,7 @@ from typing import Any
 
 import trio
 
-from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
+from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource, blocks_in_use
 from formation.core.clock import NS_PER_MS, Clock
 from formation.core.errors import HostError
 from formation.vmm.hypervisor.capture import (
@@ -46,7 +46,6 @@ from formation.vmm.hypervisor.capture import (
 from formation.vmm.hypervisor.hardware import ROOT_DISK
 from formation.vmm.hypervisor.process.disk_files import (
     DiskFile,
-    blocks_in_use,
     check_scratch_space,
     flush_disks,
     open_disks,

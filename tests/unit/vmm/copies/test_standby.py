@@ -6,7 +6,7 @@ from random import Random
 import pytest
 import trio
 
-from formation.backup.source import BLOCK_SIZE_BYTES
+from formation.backup.source import BLOCK_SIZE_BYTES, blocks_in_use
 from formation.backup.store import ObjectStore
 from formation.core.errors import HostError
 from formation.core.event import VmFailoverSet
@@ -14,7 +14,6 @@ from formation.core.spec import FailoverPolicy, WhenCutOff
 from formation.vmm.copies import restorer
 from formation.vmm.copies import standby as module
 from formation.vmm.copies.standby import STANDBY_FOLDER, ReadyDisks, standby_roots
-from formation.vmm.hypervisor.process.disk_files import blocks_in_use
 from formation.vmm.hypervisor.process.layout import disk_file
 from tests.sim.machines import cluster
 from tests.unit.backup.points import KEYRING, MemoryDisk, block_of, blocks_at, file_of, write
