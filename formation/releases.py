@@ -68,6 +68,7 @@ class Capability(Enum):
     HOST_KERNEL = "0.5.0", "An app can run on its host's kernel."
     LASTING_OFFLINE = "0.5.0", "An offline service stays so when a client that cannot say that deploys it."
     LASTING_SOURCE = "0.5.0", "A volume keeps the point or the disks chosen for its VM, if it leaves before that VM has them."
+    LIVE_SHARES = "0.5.0", "An app VM that has a shared directory gets further ones without a restart."
     MIRRORS = "0.5.0", "A node keeps the state in an app's host folders in a volume."
     NEIGHBOURS = "0.5.0", "A new app prefers the node of the apps with which it shares a network or a directory."
     OPEN_TRIALS = "0.5.0", "A trial without a limit of its own lasts as long as its service makes progress."

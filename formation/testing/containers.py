@@ -17,6 +17,7 @@ from formation.pack.guest import AGENT_PROGRAM, BUSYBOX_PROGRAM
 from formation.testing.guest_agent import FakeGuestAgent, FakeProgram
 from formation.vmm.containers.app_guest import MOUNTS_PROGRAM
 from formation.vmm.guest.agent_wire import GUEST_INDEX
+from formation.vmm.hypervisor.hardware import Share
 from formation.vmm.hypervisor.interface import BootRequest
 
 STOPPED_STATUS = 143
@@ -25,6 +26,7 @@ STOPPED_STATUS = 143
 class _Vm(Protocol):
     request: BootRequest
     plugged: list[str]
+    added_shares: dict[str, Share]
 
 
 class ContainerMemory(msgspec.Struct, kw_only=True):
@@ -127,6 +129,8 @@ class FakeContainers:
         """(`start` or `end`, id), in order."""
         self.unmounted: set[str] = set()
         """The volumes that are plugged in, but fail to mount."""
+        self.added_shares: set[str] = set()
+        """The names of the shares that were mounted after the boot."""
         self.is_ready_at_once = True
         self.start_s = 0.0
         """For this long, a start has its container listed as running, but without a note."""
@@ -144,6 +148,8 @@ class FakeContainers:
             arguments = run.program.arguments
             if arguments[1:2] == ("containers",):
                 return await self._manage(run, *arguments[2:])
+            if arguments[1:3] == ("volumes", "share"):
+                return self.mount_shares(arguments[3:])
             if arguments == MOUNTS_PROGRAM:
                 await run.write(self.mounts())
                 return 0
@@ -151,10 +157,19 @@ class FakeContainers:
 
         agent.programs |= {AGENT_PROGRAM: run_program, BUSYBOX_PROGRAM: run_program}
 
+    def mount_shares(self, arguments: tuple[str, ...]) -> int:
+        """Run `agent volumes share`, and return its exit status."""
+        served = {share.name for share in self._vm.request.shares}.union(self._vm.added_shares)
+        if not served.issuperset(arguments[2::4]):
+            return 1
+        self.added_shares.update(arguments[::4])
+        return 0
+
     def mounts(self) -> bytes:
         """Return the output of `MOUNTS_PROGRAM`."""
         paths = [f"{EXPORTS_DIRECTORY}/{name}" for name in self._vm.plugged if name not in self.unmounted]
         paths += [f"{SHARES_DIRECTORY}/{share.name}" for share in self._vm.request.shares]
+        paths += [f"{SHARES_DIRECTORY}/{name}" for name in sorted(self.added_shares)]
         return "".join(f" {path} \n" for path in paths).encode()
 
     def save(self) -> str:

@@ -104,6 +104,7 @@ class FakeVm:
         self.runs_until_s = request.runs_until_s
         self.size = Size(vcpus=request.vcpus, memory_mib=request.memory_mib)
         self.plugged = [volume.name for volume in request.volumes]
+        self.added_shares: dict[str, Share] = {}
         self.is_paused = self.is_captured = self.was_sent_seeded = False
         self.seed: dict[str, bytes] = {}
         """File name -> content of the seed that it arrived with."""
@@ -255,6 +256,12 @@ class FakeVm:
         await self._check()
         assert self.request.on_host is not None
         self.host_paths[name] = path
+
+    async def add_share(self, share: Share) -> None:
+        """See `BootedVm`."""
+        await self._check()
+        assert self.request.shares
+        self.added_shares[share.name] = share
 
     async def follow_shares(self, shares: Sequence[Share]) -> list[Share]:
         """See `BootedVm`. A fake guest reads its folders by their paths, so none is ever stale."""

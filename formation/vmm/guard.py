@@ -221,7 +221,7 @@ def main() -> None:
         if child == 0:
             os.close(go_fd)
             os.dup2(os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC), 0)
-            _apply_limits(may_enable_dumps=sandbox is not None and sandbox.may_enable_dumps)
+            apply_limits(may_enable_dumps=sandbox is not None and sandbox.may_enable_dumps)
             if sandbox is None or not sandbox.has_huge_pages:
                 # The host would fill the small blocks that a guest returns again, to make huge pages of them.
                 ctypes.CDLL(None).prctl(_PR_SET_THP_DISABLE, 1, 0, 0, 0)
@@ -320,11 +320,11 @@ def _sandbox(options: list[str]) -> "Sandbox":
 
         kind = HostSandbox
     sandbox = kind.parse(options)
-    sandbox.prepare(_apply_limits)
+    sandbox.prepare(apply_limits)
     return sandbox
 
 
-def _apply_limits(*, may_enable_dumps: bool = False) -> None:
+def apply_limits(*, may_enable_dumps: bool = False) -> None:
     """Set limits and priorities, before switching to a user who may not."""
     # A crash must not write a guest's memory to the disk.
     resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1] if may_enable_dumps else 0))

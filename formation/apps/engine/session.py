@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from base64 import urlsafe_b64encode
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -79,6 +79,7 @@ class AppSession(Account):
             node_labels={row["node_id"]: labels_of(row) for row in nodes},
             nodes_without_sizing=tuple(nodes_older_than(Capability.SIZING.since, nodes)),
             nodes_without_app_vms=tuple(nodes_older_than(Capability.APP_VMS.since, nodes)),
+            share_adding_nodes=_share_adding_nodes(nodes),
             connected_node_id=ports["node_id"],
             are_ports_routed=ports["is_routing"],
             origins=dict(self._origins),
@@ -172,6 +173,12 @@ def _vm_of(row: ShownVm) -> ObservedVm:
 
 def _volume_of(row: dict[str, Any]) -> ObservedVolume:
     return ObservedVolume(**{field.name: row[field.name] for field in dataclasses.fields(ObservedVolume) if field.name in row})
+
+
+def _share_adding_nodes(nodes: Sequence[ShownNode]) -> frozenset[str]:
+    if nodes_older_than(Capability.LIVE_SHARES.since, nodes):
+        return frozenset()
+    return frozenset(row["node_id"] for row in nodes if row["hypervisor"] != "cloud-hypervisor")
 
 
 def _aliases_of(network: ShownNetwork) -> dict[str, tuple[str, ...]]:

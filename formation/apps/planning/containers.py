@@ -12,7 +12,7 @@ from operator import attrgetter
 
 from msgspec.structs import asdict, replace
 
-from formation.apps.planning.changes import needs_restart
+from formation.apps.planning.app_vm_restart import why_app_vm_restarts
 from formation.apps.planning.contents import (
     container_volumes_of,
     may_run_on,
@@ -59,7 +59,7 @@ class ContainerPlanner:
 
     def why_stopped(self, vm: ObservedVm) -> str:
         """Return why a container stops before the services' steps; empty if it does not."""
-        if self._app_vm and self._next and needs_restart(self._app_vm.spec, self._next):
+        if self._app_vm and self._next and why_app_vm_restarts(self._app_vm, self._next, self.target, self.observed):
             return "its app VM restarts"
         own = mounted_volumes(vm.spec)
         after = self.wanted.get(vm.spec.stands_in_for or vm.spec.name)

@@ -208,6 +208,8 @@ class Observed:
     nodes_without_sizing: tuple[str, ...] = ()
     """The names of the members whose version keeps all sizes fixed."""
     nodes_without_app_vms: tuple[str, ...] = ()
+    share_adding_nodes: frozenset[str] = frozenset()
+    """The ids of the nodes that can add a shared directory to a running app VM."""
     connected_node_id: str = ""
     are_ports_routed: bool = False
     """Whether the connected node answers on the ports of services that run elsewhere."""

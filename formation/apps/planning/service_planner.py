@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from formation.apps.planning import changes
+from formation.apps.planning.app_vm_restart import why_app_vm_restarts
 from formation.apps.planning.contents import (
     container_volumes_of,
     copied_mounts,
@@ -278,7 +279,7 @@ class ServicePlanner:
             self._note_change(text)
         for volume in detached:
             self._note_change(f"detaches volume {self._own_volume(volume.name)}")
-        if changes.needs_restart(vm.spec, spec):
+        if why_app_vm_restarts(vm, spec, self._target, self._observed):
             self._actions.add(Action.UPDATE)
             self._updated.append(vm)
             steps.append(StopVm(spec.name))
@@ -500,7 +501,8 @@ class ServicePlanner:
         if self._service.name in self._target.full_roots:
             return "its root disk is full, so its files there are discarded first, and no revert brings them back"
         if spec.is_app_vm:
-            return "its host directories or its image change, so all of its services restart too"
+            why = why_app_vm_restarts(self._updated[0], spec, self._target, self._observed)
+            return f"{why}, so all of its services restart too"
         if namespace_owners(spec) or any(spec.name in namespace_owners(each.spec) for each in self._target.services):
             return "it shares a namespace with another service"
         if is_file_server(spec):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -13,7 +13,7 @@ from formation.core.model.workload.container import SHARES_DIRECTORY
 from formation.core.model.workload.guest import EXPORTS_DIRECTORY
 from formation.core.model.workload.host.on_host import OnHost
 from formation.core.model.workload.sizing import MILLIS_PER_CPU, Sizing
-from formation.core.share import NODE_ID_LABEL
+from formation.core.share import NODE_ID_LABEL, ShareSpec
 from formation.core.spec.containers import mounted_volumes
 from formation.core.spec.definition import replicas_of
 from formation.core.spec.merged_settings import COPY_FIELDS, PLACEMENT_KEYS, merged
@@ -54,6 +54,20 @@ def with_containers(app_vm: VmSpec, containers: Sequence[VmSpec], disks: Mapping
         when_cut_off=WhenCutOff.STOP if must_stop else app_vm.when_cut_off,
         sleep_after_s=0 if union or any(spec.has_attachments for spec in containers) else app_vm.sleep_after_s,
     )
+
+
+def why_shares_need_boot(app_vm: VmSpec, shares: Collection[ShareSpec]) -> str:
+    """Return why only a boot can give an app VM these other shares; empty if its node may add them while it runs."""
+    if not app_vm.shares:
+        # A server maps the guest's memory, which is private in a VM that can sleep and move.
+        return "it gets its first host directory"
+    if not set(app_vm.shares) <= set(shares):
+        return "it loses a host directory, or its access to one changes"
+    if app_vm.clone_of or app_vm.is_sealed:
+        # A clone's copies of the folders are laid over them once for each boot.
+        return "it is a clone, and gets a further host directory"
+    # A revert would leave the guest with them.
+    return "its last update is on trial" if app_vm.trial is not None else ""
 
 
 def exported(names: Iterable[str], disks: Mapping[str, VolumeSpec]) -> tuple[VolumeSpec, ...]:

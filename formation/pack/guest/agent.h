@@ -299,6 +299,8 @@ void apply_kernel_settings(void);
 int manage_copied(const char *verb);
 /* setup/shares.c: `agent shares HOME` mounts the host's directories. */
 int mount_shares(void);
+/* Mount further shares in an app VM. Each has four arguments: NAME ro|rw DEVICE SUBPATH. Returns the exit status. */
+int add_shares(char **arguments);
 /* Mount what is now at a share's place in the VM's file systems at `path`. Returns false, with errno, on a failure. */
 bool bind_share(const char *name, const char *path);
 /* Show later containers a directory in place of a share, except for these paths in it. Returns the exit status. */

@@ -289,7 +289,8 @@ class VmRules:
         own = cell.fields[""]
         before = read_spec(own)
         try:
-            after = with_default_policy(before, changed_spec(before, event), is_upgraded=self.is_upgraded)
+            after = changed_spec(before, event, has_live_shares=self.has_level(Capability.LIVE_SHARES.since))
+            after = with_default_policy(before, after, is_upgraded=self.is_upgraded)
         except FormationError as exc:
             return exc.message
         if has_volume_inside(after.shares, (volume.path for volume in after.volumes)) and not self.has_level(

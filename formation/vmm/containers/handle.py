@@ -218,7 +218,8 @@ class Container:
         raise ConflictError(f"{self.vm_id} is a container", hint=f"apply this to its VM, {self.app.vm_id}")
 
     resize = grow_disk = add_disk = remove_disk = move_ports = bind_cpus = snapshot = describe_needs = send = _reject
-    plug_layers = keep_layers = set_stop_timeout = add_forward = remove_forward = show_host_path = follow_shares = _reject
+    plug_layers = keep_layers = set_stop_timeout = add_forward = remove_forward = show_host_path = _reject
+    add_share = follow_shares = _reject
 
 
 def is_dormant(vm: BootedVm | None) -> bool:

@@ -69,7 +69,7 @@ async def drop_removed_volumes(
 
 async def unmount_volume(vm: BootedVm, name: str) -> None:
     """Unmount a volume in the guest, if it is mounted. Raises `FormationError`, for example if it is in use."""
-    await _run_in_guest(vm, "remove", name)
+    await run_in_guest(vm, "remove", name)
 
 
 def _removed_volumes(hypervisor: Hypervisor, vm_id: str, spec: VmSpec, removed: Collection[str]) -> set[str]:
@@ -150,7 +150,7 @@ async def apply_to_running(
     rest += [await _add_volume(vm, volume, grows=grows) for volume in sorted(spec.volumes, key=lambda volume: volume.path)]
     if grows:
         rest.append("" if spec.is_root_growing else await _grow(vm, ROOT_DISK, spec.disk_gib))
-        rest.append(await _try(_run_in_guest(vm, "grow"), "the file systems will grow"))
+        rest.append(await _try(run_in_guest(vm, "grow"), "the file systems will grow"))
     # Dedicated CPUs are assigned at boot.
     vcpus = had.vcpus if spec.cpu_pin else (ceiling or spec).vcpus
     # virtiofsd would not see hot-plugged memory.
@@ -181,7 +181,7 @@ async def _add_volume(vm: BootedVm, volume: VolumeSpec, *, grows: bool) -> str:
     if missing:
         return missing
     grown = await _grow(vm, name, volume.size_gib) if grows and not volume.is_growing else ""
-    mounted = _run_in_guest(vm, "add", name, volume.path, access_of(volume.is_read_only))
+    mounted = run_in_guest(vm, "add", name, volume.path, access_of(volume.is_read_only))
     return "; ".join(filter(None, (grown, await _try(mounted, f"volume {name} will be mounted at {volume.path}"))))
 
 
@@ -204,7 +204,7 @@ async def _sync_guest(vm: BootedVm) -> None:
         log.debug("vm.synced", vm_id=vm.vm_id, status=status)
 
 
-async def _run_in_guest(vm: BootedVm, *arguments: str) -> None:
+async def run_in_guest(vm: BootedVm, *arguments: str) -> None:
     """Run `agent volumes` in the guest. Raises `FormationError` with the agent's message."""
     try:
         status, output = await vm.agent.run((AGENT_PROGRAM, "volumes", *arguments), timeout_s=GUEST_TIMEOUT_S)

@@ -174,13 +174,17 @@ class HostDevices:
         Raises:
           HostError: as `take`, `pick_shares` and `FolderOffers.resolve`.
         """
-        wanted = host_shares(spec)
-        shares = pick_shares(self.shares | await self.folders.resolve(request.owner, wanted), wanted)
+        shares = await self.resolve_shares(request.owner, spec)
         taken = await self.take(request.vm_id, spec)
         await self.spread(others)
         share = self._bound[request.vm_id] = self.share(request.vm_id)
         request = replace(request, gpus=taken.gpus, shares=shares, cpus=None if share == self._everywhere else share)
         return await trio.to_thread.run_sync(lay_out_shares, request) if shares else request
+
+    async def resolve_shares(self, owner: str, spec: VmSpec) -> tuple[Share, ...]:
+        """Return the directories of a VM's shares. Raises `HostError` as `pick_shares` and `FolderOffers.resolve`."""
+        wanted = host_shares(spec)
+        return pick_shares(self.shares | await self.folders.resolve(owner, wanted), wanted)
 
     async def welcome(self, vm_id: str, spec: VmSpec, *, running: Iterable[BootedVm]) -> None:
         """Assign dedicated CPUs to a migrated VM that requests them. Its memory is not moved between NUMA nodes."""

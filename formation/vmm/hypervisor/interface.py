@@ -327,6 +327,12 @@ class BootedVm(Protocol):
     async def show_host_path(self, name: str, path: Path | None) -> None:
         """Let the containers of an app on the host mount a path of that host, read-only, by this name. None undoes that."""
 
+    async def add_share(self, share: Share) -> None:
+        """Serve a further share to an app VM that was booted with one. The guest has to mount it. Idempotent.
+
+        After a failure, the VM may keep a server or a device for it until it stops.
+        """
+
     async def follow_shares(self, shares: Sequence[Share]) -> list[Share]:
         """Let later containers have what is now at the paths of these host folders. Return those that need a restart for it."""
 

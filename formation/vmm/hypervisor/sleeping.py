@@ -119,4 +119,5 @@ class SleepingVm(ABC):
         raise ConflictError(f"{self.vm_id} is sleeping", hint="wake it with: formation vm wake")
 
     pause = resume = resize = grow_disk = add_disk = remove_disk = move_ports = snapshot = describe_needs = send = _reject
-    plug_layers = keep_layers = set_stop_timeout = add_forward = remove_forward = show_host_path = follow_shares = _reject
+    plug_layers = keep_layers = set_stop_timeout = add_forward = remove_forward = show_host_path = _reject
+    add_share = follow_shares = _reject

@@ -73,9 +73,7 @@ def _is_volume_awaited(context: LifecycleContext, vm_id: str) -> bool:
     if (record := context.state.view.vm(vm_id)) is None or not record.status.rest:
         return False
     records = context.apps.records(vm_id)
-    users = (
-        context.observer.runtimes.get(each.vm_id) for each in records if mounted_volumes(each.spec) or uses_folders(each.spec)
-    )
+    users = (context.observer.runtimes.get(each.vm_id) for each in records if mounted_volumes(each.spec) or each.spec.shares)
     return any(runtime is not None and runtime.dependency_wait for runtime in users)
 
 

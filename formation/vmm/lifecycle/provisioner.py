@@ -35,6 +35,7 @@ from formation.vmm.hypervisor.interface import BootedVm, BootRequest, is_on_host
 from formation.vmm.ledger import LedgerEntry
 from formation.vmm.lifecycle.context import LifecycleContext
 from formation.vmm.lifecycle.ipv4_monitor import report_ipv4_at_boot
+from formation.vmm.lifecycle.new_shares import add_new_shares
 from formation.vmm.lifecycle.observer import is_restore_pending
 from formation.vmm.lifecycle.on_host import request_on_host, why_in_vm
 from formation.vmm.lifecycle.reporter import ReportError, status_fields
@@ -323,7 +324,7 @@ class Provisioner:
         else:
             lack = self._admission.grant(record, self._admission.size_of(record))
             available, missing = (spec, "") if lack else await self._take_volumes(record)
-            deferred = "; ".join(filter(None, (deferred, missing)))
+            deferred = "; ".join(filter(None, (deferred, missing, await add_new_shares(self._context, record, vm))))
             ceiling, removed = self._admission.ceiling(record), entry.volumes.removed
             fitted = await apply_to_running(
                 self._hypervisor, vm, available, had=had, shortfall=lack, removed=removed, ceiling=ceiling

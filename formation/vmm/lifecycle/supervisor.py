@@ -195,7 +195,10 @@ class ProcessSupervisor:
     async def _watch_folders(self, vm: BootedVm) -> None:
         """Forward the changes in a guest's host folders, report their faults, and end the guest once one is withdrawn."""
         record, folders = self._state.view.vm(vm.vm_id), self._folders
-        if record is None or folders is None or not (specs := tuple(filter(is_folder, record.spec.shares))):
+        if record is None or folders is None or not record.spec.shares:
+            return
+        specs = tuple(filter(is_folder, record.spec.shares))
+        if not (specs or record.spec.is_app_vm):
             return
         async with trio.open_nursery() as nursery:
             # Each container has its own watches. On the host, the kernel reports the changes itself.
@@ -205,11 +208,19 @@ class ProcessSupervisor:
             while not (gone := [spec for spec in specs if folders.find(self._owner(record), spec) is None]):
                 with trio.move_on_after(OWNER_POLL_S):
                     await folders.changed.wait()
+                specs = tuple(dict.fromkeys((*specs, *self._added_folders(vm))))
             nursery.cancel_scope.cancel()
         while True:
             # Like an unhealthy guest, it may shut down in order. A save ignores the event.
             self._context.post(vm, Failed(End(Cause.UNHEALTHY, f"the host folder at {gone[0].path} is no longer offered")))
             await trio.sleep(POLL_S)
+
+    def _added_folders(self, vm: BootedVm) -> tuple[ShareSpec, ...]:
+        """Return the host folders that a running app VM may have got since its boot."""
+        record = self._state.view.vm(vm.vm_id)
+        if record is None or not record.spec.is_app_vm or is_outdated(vm, record.spec):
+            return ()
+        return tuple(filter(is_folder, record.spec.shares))
 
     async def _report_folder_faults(
         self, vm: BootedVm, record: VmRecord, folders: FolderOffers, specs: tuple[ShareSpec, ...]
@@ -226,6 +237,8 @@ class ProcessSupervisor:
         while True:
             await trio.sleep(CHECK_INTERVAL_S)
             if record.spec.is_app_vm:
+                if (current := self._added_folders(vm)) and current != specs:
+                    specs, division = current, division or await find_division(folders, record.owner, current)
                 report(division)
             elif isinstance(runtime.guest, Booting | Running):
                 wanted = tuple(filter(is_folder, host_shares(record.spec)))

@@ -171,6 +171,16 @@ class Sandbox:
             from formation.vmm.sandbox import egress_supervisor
 
             self.supervisor = egress_supervisor.Supervisor(self.reach, place=self.place)
+        self.serve_shares(apply_limits)
+        if self.uplink:
+            self.ended_fd, self.alive_fd = os.pipe()
+        if self.user >= 0:
+            call("unshare", CLONE_NEWPID)
+            return
+        enter_user_namespace(CLONE_NEWPID, is_root=False)
+
+    def serve_shares(self, apply_limits: "Callable[[], None]") -> None:
+        """Start the servers of the shares, as children of this process. Raises `OSError`."""
         for share in self.share:
             from formation.vmm.sandbox.virtiofsd import serve
 
@@ -179,12 +189,6 @@ class Sandbox:
             self.servers.append(
                 serve(share, run=run, vm_user=self.user, place=self.place, read=self.read, apply_limits=apply_limits)
             )
-        if self.uplink:
-            self.ended_fd, self.alive_fd = os.pipe()
-        if self.user >= 0:
-            call("unshare", CLONE_NEWPID)
-            return
-        enter_user_namespace(CLONE_NEWPID, is_root=False)
 
     def _filter_traffic(self, group: str) -> None:
         if self.reach and self.has_bpf:

@@ -1,6 +1,6 @@
 """Starts the `virtiofsd` that shares a host directory or file with one guest.
 
-`Sandbox.prepare` calls `serve` in the guard, and the same import rules apply. Each server has a sandbox of its own in the VM's
+`Sandbox.serve_shares` calls `serve` in a guard, and the same import rules apply. Each server has its own sandbox in the VM's
 cgroup, with only that directory and no network, so the hypervisor never sees the directory. Its parent is pid 1 there: it stays
 the node's user, so that the guard can kill it, and it exits with the server.
 

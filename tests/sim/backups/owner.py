@@ -110,6 +110,9 @@ class Owner:
     # --- the app ---
 
     async def up(self, *, at=0):
+        await self.require(await self.try_up(at=at), "works", "up fails")
+
+    async def try_up(self, *, at=0):
         services = {
             name: {
                 "image": IMAGE_TAG,
@@ -126,7 +129,7 @@ class Owner:
         def command(cloud):
             return cloud.apps.apply(cloud.apps.plan(directory, environ={}), yes=True, timeout_s=TIMEOUT_S)
 
-        await self.require(await self.run("up", command, at=at), "works", "up fails")
+        return await self.run("up", command, at=at)
 
     def _volumes_of(self, service):
         return [f"{service}:/data"] if service in self._mounts else []

@@ -150,6 +150,8 @@ class Checks:
         record, guest = self._own_record(process), process.model
         if record is None or guest.is_job or guest.has_failed or process.is_paused or process.vm.replaced_folders:
             return
+        if process.vm.must_restart:
+            return
         if (
             record.spec.failover_s
             and self._world.hypervisors[process.index].node.state.view.pin(process.vm_id) is not Pin.PINNED

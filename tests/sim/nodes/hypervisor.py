@@ -62,6 +62,8 @@ def _clone_suffix(volume):
 class Process(FakeVm):
     replaced_folders = ()
     """The ends of the paths of the host folders that are no longer those which it has."""
+    must_restart = False
+    """Whether it has failed to get a new host folder."""
 
     async def follow_shares(self, shares):
         return [share for share in shares if str(share.path).endswith(self.replaced_folders)]
@@ -146,6 +148,8 @@ class Process(FakeVm):
                 raise UnavailableError("the command was interrupted: the VM stopped or its agent disconnected")
             with trio.fail_at(deadline_s):
                 await trio.sleep(0.5)
+        if tuple(arguments[1:3]) == ("volumes", "share"):
+            return self.containers.mount_shares(tuple(arguments[3:])), b""
         return (0, self.containers.mounts()) if arguments == MOUNTS_PROGRAM else self.model.run(tuple(arguments))
 
     async def _check(self, feature=None):

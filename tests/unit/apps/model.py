@@ -98,6 +98,7 @@ class World:
             routes=dict(self.routes),
             node_labels=labels,
             nodes_without_sizing=self.older_nodes,
+            share_adding_nodes=frozenset(() if self.older_nodes else labels),
         )
 
     def plan(self, *services, **more):
@@ -169,7 +170,10 @@ class World:
             self.set(name, replace(spec, volumes=volumes, named_volumes=tuple(volume.name for volume in volumes)))
             self._detach(event.name)
             return
-        self.set(name, with_policy(spec, event.policy) if isinstance(event, VmFailoverSet) else changed_spec(spec, event))
+        if isinstance(event, VmFailoverSet):
+            self.set(name, with_policy(spec, event.policy))
+        else:
+            self.set(name, changed_spec(spec, event, has_live_shares=not self.older_nodes))
         for volume in self.vms[name].spec.volumes:
             self.volumes[volume.name] = dataclasses.replace(self.volumes[volume.name], size_gib=volume.size_gib)
 

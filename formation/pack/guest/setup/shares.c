@@ -14,6 +14,7 @@
 #include <limits.h>
 #include <stdio.h>
 #include <string.h>
+#include <sys/file.h>
 #include <sys/mount.h>
 #include <sys/stat.h>
 #include <sys/sysmacros.h>
@@ -43,6 +44,9 @@ enum {
     MOUNT_READ_ONLY = 1,
     /* The limit of Linux for an extended attribute, and for the list of their names. */
     ATTRIBUTE_SIZE_MAX = 64 * 1024,
+    /* A hot-plugged device takes a second or two to appear under emulation. The node waits 15 s for all of them. */
+    WAIT_COUNT_MAX = 500,
+    WAIT_US = 20 * 1000,
 };
 
 struct share {
@@ -192,18 +196,80 @@ static bool stage(const struct share *share) {
     return is_staged && !syscall(SYS_MOUNT_SETATTR, AT_FDCWD, STAGING, WITH_INNER_MOUNTS, attributes, sizeof attributes);
 }
 
+static bool mount_share(const struct share *share) {
+    const char *failure = stage(share) ? cover(share->path, STAGING, false, MS_REC) : strerror(errno);
+    umount2(STAGING, MNT_DETACH);
+    if (failure) printf("cannot mount the shared directory at %s: %s\n", share->path, failure);
+    return !failure;
+}
+
 int mount_shares(void) {
     struct share share;
     FILE *list = fopen(in_home("vm/shares"), "re");
     if (!list) return 0;
     mkdir(STAGING, 0700);
-    while (read_share(list, &share)) {
-        const char *failure = stage(&share) ? cover(share.path, STAGING, false, MS_REC) : strerror(errno);
-        umount2(STAGING, MNT_DETACH);
-        if (failure) return printf("cannot mount the shared directory at %s: %s\n", share.path, failure), 1;
-    }
+    while (read_share(list, &share))
+        if (!mount_share(&share)) return 1;
     /* An app VM keeps the file systems for its containers. Any other guest's service would find them there. */
     for (rewind(list); !is_sub_guest() && !is_app_vm() && read_share(list, &share);) umount2(device_path(share.name), MNT_DETACH);
     fclose(list);
+    return 0;
+}
+
+/* ---- in a running app VM */
+
+static bool find_share(const char *name, struct share *share) {
+    bool is_found = false;
+    FILE *list = fopen(in_home("vm/shares"), "re");
+    while (!is_found && read_share(list, share)) is_found = !strcmp(share->name, name);
+    if (list) fclose(list);
+    return is_found;
+}
+
+/* A container that is starting reads the lists at any time, so an entry takes one write. */
+static bool append_entry(const char *list, const char *entry, size_t size) {
+    int fd = open(in_home(list), O_WRONLY | O_APPEND | O_CREAT | O_CLOEXEC, 0644);
+    bool is_written = fd >= 0 && write(fd, entry, size) == (ssize_t)size;
+    shut(&fd);
+    return is_written;
+}
+
+static bool list_share(const char *name, const char *mode, const char *device, const char *subpath) {
+    if (find_share(name, &(struct share){0})) return true;
+    char part[2 * PATH_MAX];
+    size_t size = snprintf(part, sizeof part, "%s%c%s%c%s", name, 0, device, 0, subpath) + 1;
+    if (size > sizeof part) return errno = ENAMETOOLONG, false;
+    if (strcmp(name, device) && !append_entry("vm/share_parts", part, size)) return false;
+    const char *line = formatted("%s " SHARES "/%s %s\n", name, name, mode);
+    return append_entry("vm/shares", line, strlen(line));
+}
+
+/* The kernel rejects the tag of a device that it has not found yet. */
+static bool await_device(const char *device) {
+    for (int waits = 0;; usleep(WAIT_US)) {
+        /* `mount_device` would take the empty directory of a failed attempt for the file system. A mount point stays. */
+        rmdir(device_path(device));
+        if (mount_device(device)) return true;
+        if (errno != EINVAL || ++waits == WAIT_COUNT_MAX) return false;
+    }
+}
+
+static bool is_share_mounted(const struct share *share) {
+    struct stat own, parent;
+    return !stat(share->path, &own) && !stat(SHARES, &parent) && own.st_dev != parent.st_dev;
+}
+
+int add_shares(char **arguments) {
+    struct share share;
+    /* The command of a node that has restarted may still run. */
+    if (flock(open(in_home("vm/shares"), O_RDONLY | O_CLOEXEC), LOCK_EX)) return puts(failure_of("cannot lock", "the shares")), 1;
+    /* A file system is mounted for writing if any of its listed parts is writable. */
+    for (char **each = arguments; *each; each += 4)
+        if (!list_share(each[0], each[1], each[2], each[3])) return puts(failure_of("cannot list", each[0])), 1;
+    umount2(STAGING, MNT_DETACH);
+    for (char **each = arguments; *each; each += 4) {
+        if (!find_share(each[0], &share) || !await_device(each[2])) return puts(failure_of("cannot mount", each[0])), 1;
+        if (!is_share_mounted(&share) && !mount_share(&share)) return 1;
+    }
     return 0;
 }

@@ -10,6 +10,7 @@
  *   flush                    the same, and the host's directories
  *   check PATH…              open each host directory, and print its error number and, unless it is overlaid, its inode
  *   tree PATH read|write     transfer files for a client (tree.c)
+ *   share NAME ro|rw DEVICE SUBPATH…   mount host directories that a running app VM has gained (shares.c)
  *   cover SHARE PATH KEPT…   let a directory of a volume take the place of a share (shares.c)
  *   seal                     stop all writes before power-off
  *
@@ -260,6 +261,7 @@ int manage_volumes(int count, char **arguments) {
         return add(arguments[1], arguments[2], arguments[3]) || mount_private_files(arguments[2]);
     if (!strcmp(verb, "tree") && count == 3) return serve_tree(arguments[1], !strcmp(arguments[2], "write"));
     if (!strcmp(verb, "cover") && count >= 3) return cover_share(arguments[1], arguments[2], arguments + 3, count - 3);
+    if (!strcmp(verb, "share") && count % 4 == 1) return add_shares(arguments + 1);
     if (!strcmp(verb, "grow")) return for_each(grow);
     if (!strcmp(verb, "trim")) return sleep(TRIM_DELAY_S), for_each(trim);
     if (!strcmp(verb, "sync")) return for_each(sync_disk);

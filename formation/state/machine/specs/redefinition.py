@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from formation.core.errors import ConflictError, UsageError
 from formation.core.model.workload.trial import Revert, Trial
 from formation.core.spec import ROOT_DISK, Definition, Desired, VmSpec, definition_of, with_definition
+from formation.core.spec.app_vm import why_shares_need_boot
 from formation.core.spec.architectures import architecture_field, images_of, running_architecture, running_image, spec_on
 from formation.core.spec.containers import without_return
 from formation.core.spec.kept_data import keeps_data
@@ -27,8 +28,13 @@ _LIVE_APP_VM_FIELDS = _LIVE_FIELDS | {"vcpus", "memory_mib", "sizing"}
 _IMAGE_FIELDS = frozenset({"image", "architecture", "other_images"})
 
 
-def redefined(spec: VmSpec, definition: Definition, *, has_fresh_root: bool, trial_timeout_s: int) -> VmSpec:
+def redefined(
+    spec: VmSpec, definition: Definition, *, has_fresh_root: bool, trial_timeout_s: int, has_live_shares: bool = False
+) -> VmSpec:
     """Return the spec with another definition. The caller increments the revision.
+
+    Args:
+      has_live_shares: whether the cluster has `Capability.LIVE_SHARES`.
 
     Raises:
       ConflictError, UsageError: the change is not possible.
@@ -49,6 +55,8 @@ def redefined(spec: VmSpec, definition: Definition, *, has_fresh_root: bool, tri
     changed = {name for name in Definition.__struct_fields__ if getattr(definition, name) != getattr(current, name)}
     after = with_definition(without_return(spec, ROOT_DISK) if has_fresh_root else spec, definition)
     live = _LIVE_APP_VM_FIELDS if spec.is_app_vm else _LIVE_FIELDS
+    if has_live_shares and spec.is_app_vm and not why_shares_need_boot(spec, definition.shares):
+        live |= {"shares"}
     needs_boot = has_fresh_root or bool(changed - live - _IMAGE_FIELDS) or running_image(after) != running_image(spec)
     new_trial = Trial(
         revision=revision,

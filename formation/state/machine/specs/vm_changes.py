@@ -99,8 +99,8 @@ def handed_over(spec: VmSpec) -> VmSpec:
     return settled(spec)
 
 
-def changed_spec(spec: VmSpec, event: VmChange) -> VmSpec:
-    """Return the spec after a change.
+def changed_spec(spec: VmSpec, event: VmChange, *, has_live_shares: bool = False) -> VmSpec:
+    """Return the spec after a change. `has_live_shares` is as for `redefined`.
 
     Raises:
       ConflictError, NotFoundError, UsageError: the change is not possible.
@@ -134,7 +134,8 @@ def changed_spec(spec: VmSpec, event: VmChange) -> VmSpec:
                 hint="formation vm create --replicas makes a service",
             )
         return check_vm_spec(msgspec.structs.replace(spec, scaling=event.scaling))
-    return check_vm_spec(msgspec.structs.replace(settled(_changed(spec, event)), revision=spec.revision + 1))
+    after = settled(_changed(spec, event, has_live_shares=has_live_shares))
+    return check_vm_spec(msgspec.structs.replace(after, revision=spec.revision + 1))
 
 
 def with_policy(spec: VmSpec, policy: FailoverPolicy) -> VmSpec:
@@ -142,7 +143,7 @@ def with_policy(spec: VmSpec, policy: FailoverPolicy) -> VmSpec:
     return msgspec.structs.replace(spec, failover_s=policy.failover_s, when_cut_off=policy.when_cut_off, next_failover=None)
 
 
-def _changed(spec: VmSpec, event: VmChange) -> VmSpec:
+def _changed(spec: VmSpec, event: VmChange, *, has_live_shares: bool) -> VmSpec:
     match event:
         case VmResized():
             _check_growth("the root disk", spec.disk_gib, event.disk_gib or spec.disk_gib)
@@ -164,7 +165,13 @@ def _changed(spec: VmSpec, event: VmChange) -> VmSpec:
             if event.expected_revision not in (None, spec.revision):
                 raise ConflictError(f"{spec.name} was changed by another request meanwhile", hint="try again")
             return started_again(
-                redefined(spec, event.definition, has_fresh_root=event.has_fresh_root, trial_timeout_s=event.trial_timeout_s)
+                redefined(
+                    spec,
+                    event.definition,
+                    has_fresh_root=event.has_fresh_root,
+                    trial_timeout_s=event.trial_timeout_s,
+                    has_live_shares=has_live_shares,
+                )
             )
         case VmUpdated():
             return _updated(spec, event)

@@ -10,7 +10,7 @@ Rules:
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import permutations
 from pathlib import Path
@@ -36,10 +36,26 @@ class Layout:
 
 def lay_out_shares(request: BootRequest) -> BootRequest:
     """Return a request with one share for each server, whose guest knows where the other shares are. Blocks."""
-    # Without a compiler, an image keeps its own runtime, which may expect a device for each share.
-    layout = plan_layout(request.shares, read_mounts()) if find_compiler() else Layout(served=request.shares, parts=())
+    layout = _lay_out(request.shares, read_mounts())
     archive = share_layout_cpio(layout.parts, cached_file_count=cached_file_count())
     return replace(request, shares=layout.served, config_cpio=request.config_cpio + archive)
+
+
+def lay_out_additions(shares: Sequence[Share], present: Collection[str]) -> Layout | None:
+    """Return what a VM with the `present` ones lacks of these shares; None if one of its servers must change. Blocks."""
+    mounts = read_mounts()
+    before, after = _lay_out([share for share in shares if share.name in present], mounts), _lay_out(shares, mounts)
+    if not ({*before.served} <= {*after.served} and {*before.parts} <= {*after.parts}):
+        return None
+    return Layout(
+        served=tuple(share for share in after.served if share not in before.served),
+        parts=tuple(part for part in after.parts if part not in before.parts),
+    )
+
+
+def _lay_out(shares: Sequence[Share], mounts: Sequence[Mount]) -> Layout:
+    # Without a compiler, an image keeps its own runtime, which may expect a device for each share.
+    return plan_layout(shares, mounts) if find_compiler() else Layout(served=tuple(shares), parts=())
 
 
 def plan_layout(shares: Sequence[Share], mounts: Sequence[Mount]) -> Layout:

@@ -47,9 +47,9 @@ GUEST_CACHE_S = 1.1
 
 @dataclass(slots=True, kw_only=True)
 class _Preparation:
-    """Makes the folders fit for services, once for each boot and each content of the mirror."""
+    """Makes the folders fit for services, once for each boot, each set of folders and each content of the mirror."""
 
-    identity: tuple[int, str, int]
+    identity: tuple[int, str, int, int]
     obstacle: str = "its host folders to be compared with their copy"
     ended: trio.Event = field(default_factory=trio.Event)
     retry_at_s: float = 0.0
@@ -150,7 +150,7 @@ class Mirrors:
         volume, preparation = self.volume_of(record), self._preparations.get(record.vm_id)
         if volume is None or preparation is None:
             return False
-        return preparation.identity == _identity(guest, volume) and not preparation.obstacle
+        return preparation.identity == _identity(record, guest, volume) and not preparation.obstacle
 
     def is_being_restored(self, record: VmRecord) -> bool:
         """Whether an app VM is about to get a mirror that must be written back."""
@@ -161,7 +161,7 @@ class Mirrors:
         """Return what a container with host folders must wait for; empty if nothing. The guest has mounted the mirror."""
         if (volume := self.volume_of(record)) is None:
             return "the copy of its host folders to be attached"
-        identity, preparation = _identity(guest, volume), self._preparations.get(record.vm_id)
+        identity, preparation = _identity(record, guest, volume), self._preparations.get(record.vm_id)
         has_failed = preparation is not None and preparation.ended.is_set() and bool(preparation.obstacle)
         if (
             preparation is None
@@ -318,5 +318,6 @@ def _write_back_error(record: VmRecord, *, lacks_disk: bool) -> HostError:
     return HostError("one of them cannot be written", hint="formation status on its machine says why")
 
 
-def _identity(guest: BootedVm, volume: VolumeRecord) -> tuple[int, str, int]:
-    return guest.started_ms, volume.volume_id, volume.taken_ms
+def _identity(record: VmRecord, guest: BootedVm, volume: VolumeRecord) -> tuple[int, str, int, int]:
+    # A running guest only gains shares.
+    return guest.started_ms, volume.volume_id, volume.taken_ms, len(record.spec.shares)

@@ -103,6 +103,9 @@ class HostVm(MutableVm):
                 fd = await trio.to_thread.run_sync(partial(mounts.clone_share, path, owners, is_read_only=is_read_only))
             await self._machine.request(f"mount {target}", fd)
 
+    async def _plug_share(self, share: Share) -> None:
+        await self._mount_share(share)
+
     async def follow_shares(self, shares: Sequence[Share]) -> list[Share]:
         """See `BootedVm`. The kernel cannot mount a deleted file. A read-only one is swapped, since no mirror reads it."""
         stale = []

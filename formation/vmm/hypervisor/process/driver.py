@@ -39,6 +39,7 @@ from formation.vmm.hypervisor.process.handle import ProcessHandle, Start, find_p
 from formation.vmm.hypervisor.process.jail import find_jail, make_sandbox
 from formation.vmm.hypervisor.process.layout import DISK_FILE
 from formation.vmm.hypervisor.process.served_shares import note_served
+from formation.vmm.hypervisor.process.share_servers import write_library
 from formation.vmm.hypervisor.process.snapshots import (
     bring_disks,
     check_free_space,
@@ -56,8 +57,6 @@ from formation.vmm.hypervisor.sleeping import SleepingVm
 from formation.vmm.sandbox.confine import Sandbox
 from formation.vmm.sandbox.egress import OFFLINE, FileServers, read_servers
 from formation.vmm.sandbox.limits import end_group, end_orphans, limits_of
-from formation.vmm.sandbox.preload import preloaded_library
-from formation.vmm.sandbox.virtiofsd import LIBRARY_FILE
 
 log = structlog.get_logger(__name__)
 
@@ -472,9 +471,8 @@ class ProcessHypervisor(Generic[V]):
         """Start the guard, and return it with the read end of the hypervisor's stderr."""
         arguments = (str(self._runner(request.architecture)[0]), *self._arguments(folder, request))
         folder.write_spec(arguments)
-        if request.shares and (library := preloaded_library()) is not None:
-            with disk_errors(folder.path):
-                (folder.path / LIBRARY_FILE).write_bytes(library)
+        if request.shares:
+            write_library(folder.path)
         read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
         try:
             sandbox = self._sandbox(folder, request)

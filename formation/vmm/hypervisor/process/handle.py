@@ -234,7 +234,7 @@ def prepare_process(argv: Sequence[str], *, folder: Path, stderr_fd: int, sandbo
             stderr=stderr_fd,
             pass_fds=[pid_write_fd, *([sandbox.tap_fd] if sandbox is not None and sandbox.tap_fd >= 0 else [])],
             start_new_session=True,
-            env={"PATH": _PROGRAM_PATH, "LANG": "C.UTF-8", **scope_environment()},
+            env=guard_environment(),
         )
     except OSError as exc:
         os.close(pid_fd)
@@ -244,6 +244,11 @@ def prepare_process(argv: Sequence[str], *, folder: Path, stderr_fd: int, sandbo
         os.close(pid_write_fd)
         os.close(held_fd)
     return Start(argv[0], folder, child, pid_fd=pid_fd, go_fd=go_fd)
+
+
+def guard_environment() -> dict[str, str]:
+    """Return the environment of a guard, which has nothing of the node's secrets."""
+    return {"PATH": _PROGRAM_PATH, "LANG": "C.UTF-8", **scope_environment()}
 
 
 def guard_arguments(argv: Sequence[str], *, pid_fd: int, sandbox: Sandbox | None, has_guest: bool = True) -> list[str]:

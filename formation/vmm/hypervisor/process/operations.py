@@ -41,7 +41,7 @@ from formation.vmm.hypervisor.hardware import (
 from formation.vmm.hypervisor.interface import Capabilities, OpenChannel, PortLostError, StopHow
 from formation.vmm.hypervisor.process.disk_files import precopy_of
 from formation.vmm.hypervisor.process.handle import ProcessHandle
-from formation.vmm.hypervisor.process.served_shares import find_changed
+from formation.vmm.hypervisor.process.served_shares import find_changed, note_served
 from formation.vmm.hypervisor.process.snapshots import release_layers
 from formation.vmm.hypervisor.process.user_network.gating import gate_new_ports
 from formation.vmm.hypervisor.process.user_network.listen_backlog import set_backlogs
@@ -166,6 +166,15 @@ class MutableVm(VmProcess, ABC):
     async def show_host_path(self, name: str, path: Path | None) -> None:
         """See `BootedVm`."""
         raise ConflictError(f"{self.vm_id} does not run on the host", hint="formation up --on-host")
+
+    async def add_share(self, share: Share) -> None:
+        """See `BootedVm`."""
+        async with self._changing():
+            await self._plug_share(share)
+            await trio.to_thread.run_sync(note_served, self._folder.path, [share])
+
+    async def _plug_share(self, share: Share) -> None:
+        raise ConflictError(f"{self.program_name} cannot add a directory to a running VM", hint="formation vm restart")
 
     async def follow_shares(self, shares: Sequence[Share]) -> list[Share]:
         """See `BootedVm`. A replaced file stays usable in a VM, and logs are rotated too often to restart a whole app."""

@@ -232,9 +232,25 @@ def _gpu(index: int, address: str) -> tuple[str, ...]:
 
 def _share(name: str) -> tuple[str, ...]:
     return (
-        *("-chardev", f"socket,id=share-{name},path={share_socket(RUN_FOLDER, name)}"),
-        *("-device", f"vhost-user-fs-pci,chardev=share-{name},tag={name}"),
+        *("-chardev", f"socket,id={share_id(name)},path={share_socket(RUN_FOLDER, name)}"),
+        *("-device", f"vhost-user-fs-pci,chardev={share_id(name)},tag={name}"),
     )
+
+
+def share_id(name: str) -> str:
+    """Return QEMU's id for a share's socket, and for its device if that was hot-plugged."""
+    return f"share-{name}"
+
+
+def share_chardev(name: str) -> dict[str, object]:
+    """Return the connection to a share's server for `chardev-add`."""
+    address = {"type": "unix", "data": {"path": share_socket(RUN_FOLDER, name)}}
+    return {"id": share_id(name), "backend": {"type": "socket", "data": {"addr": address, "server": False}}}
+
+
+def share_device(name: str, place: Mapping[str, str]) -> dict[str, object]:
+    """Return a share's device in the `place` of a slot, for `device_add`."""
+    return {"driver": "vhost-user-fs-pci", "id": share_id(name), "chardev": share_id(name), "tag": name, **place}
 
 
 def _serial() -> tuple[str, ...]:

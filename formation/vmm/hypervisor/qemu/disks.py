@@ -17,7 +17,7 @@ from formation.core.errors import ConflictError, HostError
 from formation.vmm.hypervisor.hardware import ROOT_DISK, Volume
 from formation.vmm.hypervisor.process.disk_files import flush_disks
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
-from formation.vmm.hypervisor.qemu.arguments import disk_device, disk_id, disk_node, file_node, served_id
+from formation.vmm.hypervisor.qemu.arguments import disk_device, disk_id, disk_node, file_node, served_id, share_id
 from formation.vmm.hypervisor.qemu.boards import Bridge
 from formation.vmm.hypervisor.qemu.qmp_connection import DELETED, REFUSED, QmpConnection
 
@@ -119,10 +119,9 @@ async def plug_disk(qmp: QmpConnection, slots: Bridge, folder: VmDirectory, volu
       ConflictError: there is no free slot.
       HostError: QEMU rejected it; a newly created file is removed.
     """
-    disks = await list_disks(qmp)
-    if volume.name in disks:
+    if volume.name in await list_disks(qmp):
         return
-    slot = await _free_slot(qmp, slots, disks)
+    slot = await free_slot(qmp, slots)
     made = await trio.to_thread.run_sync(partial(folder.make_disk, volume.size_gib, name=volume.name))
     try:
         await qmp.execute("blockdev-add", disk_node(volume.name, is_read_only=volume.is_read_only, is_served=is_served))
@@ -191,22 +190,27 @@ def _file_id(name: str) -> str:
 
 async def slots_of(qmp: QmpConnection, slots: Bridge, disks: Mapping[str, Any]) -> dict[str, int]:
     """Return the slot of each volume."""
-    found: dict[str, int] = {}
-    for name in disks:
-        if name != ROOT_DISK:
-            value = await qmp.execute("qom-get", {"path": _PREFIX + disk_id(name), "property": slots.slot_property})
-            if (slot := slots.parse_slot(value)) is None:
-                raise HostError(f"QEMU did not report the PCI slot of volume {name}", hint="see the node's log")
-            found[name] = slot
-    return found
+    return {name: await _slot_of(qmp, slots, disk_id(name)) for name in disks if name != ROOT_DISK}
 
 
-async def _free_slot(qmp: QmpConnection, slots: Bridge, disks: Mapping[str, Any]) -> int:
-    taken, count = set((await slots_of(qmp, slots, disks)).values()), slots.disk_slot_count
+async def free_slot(qmp: QmpConnection, slots: Bridge) -> int:
+    """Return a slot that has neither a volume nor a hot-plugged share. Raises `ConflictError` if there is none."""
+    devices = (item["name"] for item in await qmp.execute("qom-list", {"path": _PREFIX.rstrip("/")}))
+    shares = {await _slot_of(qmp, slots, device) for device in devices if device.startswith(share_id(""))}
+    taken, count = shares.union((await slots_of(qmp, slots, await list_disks(qmp))).values()), slots.disk_slot_count
     free = next((slot for slot in range(1, count + 1) if slot not in taken), None)
+    if free is None and shares:
+        raise ConflictError("the VM has no free slot until it restarts", hint="formation vm restart")
     if free is None:
         raise ConflictError(f"the VM already has the maximum of {count} volumes", hint="remove a volume first")
     return free
+
+
+async def _slot_of(qmp: QmpConnection, slots: Bridge, device: str) -> int:
+    value = await qmp.execute("qom-get", {"path": _PREFIX + device, "property": slots.slot_property})
+    if (slot := slots.parse_slot(value)) is None:
+        raise HostError(f"QEMU did not report the PCI slot of {device}", hint="see the node's log")
+    return slot
 
 
 def _name_of(path: str) -> str:

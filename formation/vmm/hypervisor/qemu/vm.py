@@ -25,12 +25,13 @@ from formation.p2p.router.handlers import CallerGoneError, run_while
 from formation.supervision import supervise
 from formation.vmm.guest.exit_reason import last_line
 from formation.vmm.hypervisor.capture import Capture
-from formation.vmm.hypervisor.hardware import Feature, Size, Volume, no_restores
+from formation.vmm.hypervisor.hardware import Feature, Share, Size, Volume, no_restores
 from formation.vmm.hypervisor.interface import DATA_LATE_REASON, BootRequest, Capabilities, OpenChannel, PortLostError
 from formation.vmm.hypervisor.process.handle import ProcessHandle
 from formation.vmm.hypervisor.process.layout import AGENT_SOCKET, QMP_SOCKET, RESTORE_SOCKET, SERIAL_SOCKET
 from formation.vmm.hypervisor.process.operations import MutableVm
 from formation.vmm.hypervisor.process.saved_memory import begin_saving, finish_saving
+from formation.vmm.hypervisor.process.share_servers import start_server
 from formation.vmm.hypervisor.process.user_network.gating import gate_new_ports
 from formation.vmm.hypervisor.process.user_network.listen_backlog import set_backlogs
 from formation.vmm.hypervisor.process.vm import DRAIN_DEADLINE_S
@@ -46,6 +47,7 @@ from formation.vmm.hypervisor.qemu.nbd.served import ServedDisks
 from formation.vmm.hypervisor.qemu.qmp import QmpEvent
 from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
 from formation.vmm.hypervisor.qemu.resize import read_size, resize
+from formation.vmm.hypervisor.qemu.shares import plug_share
 from formation.vmm.hypervisor.qemu.sleep import (
     BUFFER_S_MAX,
     TRAFFIC_POLL_S,
@@ -176,6 +178,10 @@ class QemuVm(MutableVm):
 
     async def _unplug_disk(self, name: str) -> None:
         await unplug_disk(self.control, name)
+
+    async def _plug_share(self, share: Share) -> None:
+        start = partial(start_server, self._folder.path, share, self._process)
+        await plug_share(self.control, self._board.slots, share.name, start_server=start)
 
     async def _plug_layers(self, serials: Sequence[str]) -> None:
         await plug_layers(self.control, serials)

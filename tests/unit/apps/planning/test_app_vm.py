@@ -132,7 +132,7 @@ def test_a_renamed_service_stops_before_its_successor_opens_its_volume(tmp_path)
     assert steps.StopVm("shop-db") in plan_of(project).first
 
 
-def test_a_new_host_directory_restarts_the_app_vm_and_the_plan_says_so(tmp_path):
+def test_the_first_host_directory_restarts_the_app_vm_and_the_plan_says_so(tmp_path):
     project = deployed(tmp_path, db=["v:/data"], web=[])
     project.services["web"], project.settings["web"] = ["w:/media"], {"x-formation": {"mounts": {"/media": {"share": "media"}}}}
     outer, db, _ = plan_of(project).services
@@ -141,11 +141,64 @@ def test_a_new_host_directory_restarts_the_app_vm_and_the_plan_says_so(tmp_path)
     assert not plan_of(project).steps
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a running guest cannot get another shared directory")
-def test_a_new_host_directory_interrupts_only_its_service(tmp_path):
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a guest that was booted without a share has private memory")
+def test_the_first_host_directory_interrupts_only_its_service(tmp_path):
     project = deployed(tmp_path, db=["v:/data"], web=[])
     project.services["web"], project.settings["web"] = ["w:/media"], {"x-formation": {"mounts": {"/media": {"share": "media"}}}}
     assert "shop-db" not in interrupted(plan_of(project))
+
+
+def with_folders(project, *mounts):
+    """Give `web` these host folders. Each is a path beside the project, and its access."""
+    project.services["web"] = []
+    for number, (path, access) in enumerate(map(str.split, mounts)):
+        (folder := project.directory.parent / path).mkdir(parents=True, exist_ok=True)
+        (folder / "file").touch()
+        project.services["web"].append(f"{folder}:/{number}:{access}")
+    return project
+
+
+def media_app(directory):
+    project = with_folders(Project(directory / "project", db=["v:/data"]), "media/films ro", "media/shows rw")
+    project.extension = {"vm": "shared"}
+    project.up()
+    return project
+
+
+@pytest.mark.parametrize("added", ["music ro", "music rw", "media/films/old ro", "media/shows/old rw"])
+def test_a_further_host_directory_interrupts_only_its_service(tmp_path, added):
+    project = with_folders(media_app(tmp_path), "media/films ro", "media/shows rw", added)
+    assert interrupted(plan_of(project)) == {"shop-web"}
+    before = project.world.vms[VM].spec
+    project.up()
+    after = project.world.vms[VM].spec
+    assert (len(after.shares), after.boot_revision, plan_of(project).steps) == (3, before.boot_revision, ())
+
+
+@pytest.mark.parametrize(
+    ("mounts", "why"),
+    [
+        (("media/films ro",), "it loses a host directory"),
+        (("media/films ro", "media/shows ro"), "its access to one changes"),
+        (("media/films rw", "media/shows rw"), "its access to one changes"),
+        (("media/films ro", "media/shows rw", "media ro"), "contains another one"),
+        (("media/films ro", "media/shows rw", "media/films/new rw"), "writable inside a read-only one"),
+    ],
+)
+def test_the_plan_says_why_other_changes_of_host_directories_restart_the_app_vm(tmp_path, mounts, why):
+    plan = plan_of(with_folders(media_app(tmp_path), *mounts))
+    assert (VM in interrupted(plan), why in plan.services[0].why) == (True, True)
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a share cannot be taken from a running guest")
+def test_the_removal_of_a_host_directory_interrupts_only_its_service(tmp_path):
+    assert interrupted(plan_of(with_folders(media_app(tmp_path), "media/films ro"))) == {"shop-web"}
+
+
+def test_a_further_host_directory_restarts_the_app_vm_on_a_node_that_cannot_add_it(tmp_path):
+    project = with_folders(media_app(tmp_path), "media/films ro", "media/shows rw", "music ro")
+    plan = plan_release(project.target(), dataclasses.replace(project.world.observed, share_adding_nodes=frozenset()))
+    assert (VM in interrupted(plan), "only QEMU, with version 0.5.0" in plan.services[0].why) == (True, True)
 
 
 def test_services_that_start_sharing_are_grouped_and_keep_harmless_capabilities(tmp_path):

@@ -12,7 +12,7 @@ from formation.core.model.workload.member import AppMember, Dependency
 from formation.core.model.workload.trial import Revert
 from formation.core.share import ShareSpec
 from formation.core.spec import Definition, PortMap, VmSpec, definition_of
-from formation.state.machine.specs.redefinition import reverted, void_for_manager
+from formation.state.machine.specs.redefinition import redefined, reverted, void_for_manager
 from formation.state.machine.specs.vm_changes import changed_spec, grown_by, handed_over
 
 SPEC = VmSpec(name="web", image="sha256:" + "0" * 64, image_name="web", vcpus=1, memory_mib=256, disk_gib=1, env={"A": "1"})
@@ -26,6 +26,25 @@ def redefine(spec=SPEC, *, fresh=False, expected=None, **changes):
     return changed_spec(
         spec, VmRedefined(definition=definition, has_fresh_root=fresh, trial_timeout_s=60, expected_revision=expected)
     )
+
+
+def test_only_further_shares_of_an_app_vm_need_no_boot_and_only_from_their_feature_level():
+    first, second = (ShareSpec(name=name, path=f"/{name}") for name in ("first", "second"))
+    app_vm = replace(SPEC, is_app_vm=True, app=AppMember(app="shop", service="app-vm"), shares=(first,))
+
+    def needs_boot(spec, *shares, has_live_shares=True):
+        definition = replace(definition_of(spec), shares=shares)
+        after = redefined(spec, definition, has_fresh_root=False, trial_timeout_s=60, has_live_shares=has_live_shares)
+        return after.boot_revision != spec.boot_revision
+
+    assert not needs_boot(app_vm, second, first)
+    assert needs_boot(app_vm, second, first, has_live_shares=False)
+    assert needs_boot(app_vm, second)
+    assert needs_boot(app_vm, second, replace(first, is_read_only=False))
+    on_trial = redefined(app_vm, replace(definition_of(app_vm), env={}), has_fresh_root=False, trial_timeout_s=60)
+    others = [replace(app_vm, **fields) for fields in ({"shares": ()}, {"clone_of": "shop"}, {"is_sealed": True})]
+    for spec in (replace(SPEC, shares=(first,)), replace(on_trial, revision=1), *others):
+        assert needs_boot(spec, first, second)
 
 
 def test_a_definition_accepts_every_value_of_a_spec():
