@@ -66,6 +66,7 @@ class Capability(Enum):
     VOLUME_HISTORY = "0.4.0", "A volume's points keep their retention after it has left its VM."
     WORKFLOWS = "0.4.0", "Nodes carry out releases and other changes that an owner has signed once."
     HOST_KERNEL = "0.5.0", "An app can run on its host's kernel."
+    INHERITED_KEYS = "0.5.0", "A volume at a target keeps its blocks, and their keys, when it gets another VM."
     LASTING_OFFLINE = "0.5.0", "An offline service stays so when a client that cannot say that deploys it."
     LASTING_SOURCE = "0.5.0", "A volume keeps the point or the disks chosen for its VM, if it leaves before that VM has them."
     LIVE_SHARES = "0.5.0", "An app VM that has a shared directory gets further ones without a restart."

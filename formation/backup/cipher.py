@@ -9,7 +9,7 @@ gets another key, never a repeated nonce. The header is the associated data. The
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import zstandard
 from blake3 import blake3
@@ -42,7 +42,8 @@ def key_id_of(data: bytes) -> bytes:
 class _Key:
     """The keys that one secret yields, one for each purpose."""
 
-    def __init__(self, secret: bytes) -> None:
+    def __init__(self, generation: int, secret: bytes) -> None:
+        self.source = (generation, secret)
         key_id, self.digest, self.iv, self._encryption = (
             blake3(secret, derive_key_context=f"formation backup 1 {purpose}").digest()
             for purpose in ("id", "digest", "iv", "encryption")
@@ -62,13 +63,21 @@ class _Contexts(threading.local):
 
 
 class Cipher:
-    """Creates and opens objects with a keyring. Several threads may use it at once."""
+    """Creates and opens objects with a keyring. Several threads may use it at once.
 
-    def __init__(self, keyring: Keyring) -> None:
-        keys = [_Key(secret) for _, secret in keyring.keys]
+    Args:
+      inherited: further keys, none of which counts as the newest.
+    """
+
+    def __init__(self, keyring: Keyring, inherited: Keyring | None = None) -> None:
+        keys = [_Key(*key) for key in (*(inherited.keys if inherited else ()), *keyring.keys)]
         self._keys = {key.key_id: key for key in keys}
         self._contexts = _Contexts()
         self.newest_key_id = keys[-1].key_id
+
+    def keys_with(self, key_ids: Iterable[bytes]) -> list[tuple[int, bytes]]:
+        """Return the keys with these ids as a keyring has them, or raise `MissingKeyError`."""
+        return [self._key(key_id).source for key_id in key_ids]
 
     def digest(self, block: bytes, key_id: bytes) -> bytes:
         """Return the keyed hash by which the index recognises an unchanged block."""

@@ -8,8 +8,8 @@ from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
-from formation.backup.cipher import DIGEST_SIZE_BYTES, KEY_ID_SIZE_BYTES, Cipher
-from formation.backup.objects import DISK_COUNT_MAX, LEAF_LEVEL, ROOT, ROOT_PAYLOAD_SIZE_MAX_BYTES, Position
+from formation.backup.cipher import DIGEST_SIZE_BYTES, KEY_ID_SIZE_BYTES, Cipher, key_id_of
+from formation.backup.objects import DISK_COUNT_MAX, LEAF_LEVEL, ROOT, ROOT_PAYLOAD_SIZE_MAX_BYTES, TOP, Position
 from formation.backup.tree import Pages
 from formation.core import codec
 from formation.core.errors import DecodeError, UsageError
@@ -120,6 +120,20 @@ def read_page(store: Pages, cipher: Cipher, position: Position, page: Entry | No
 def read_slots(store: Pages, cipher: Cipher, position: Position, page: Entry) -> list[int]:
     """Check a page as `read_page` does, in half the time, and return only its slots."""
     return list(_open_page(store, cipher, position, page)[0])
+
+
+def key_ids_of(store: Pages, cipher: Cipher, disk: Disk) -> set[bytes]:
+    """Return the ids of the keys of a disk's pages and blocks. Raises `NotFoundError` or `DecodeError`."""
+    found, unread = set[bytes](), [(TOP, disk.top)] if disk.top else []
+    while unread:
+        position, page = unread.pop()
+        entries = read_page(store, cipher, position, page)
+        found.add(key_id_of(store.get(page.object_id)))
+        if position.level == LEAF_LEVEL:
+            found.update(entry.key_id for entry in entries.values())
+        else:
+            unread += [(position.child(slot), entry) for slot, entry in entries.items()]
+    return found
 
 
 def _open_page(store: Pages, cipher: Cipher, position: Position, page: Entry) -> tuple[dict[int, bytes], list[tuple[Any, ...]]]:

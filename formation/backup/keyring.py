@@ -47,6 +47,16 @@ class Keyring:
         """Create a keyring with one random key."""
         return cls(((1, os.urandom(KEY_SIZE_BYTES)),))
 
+    @classmethod
+    def of(cls, keys: Iterable[tuple[int, bytes]]) -> Keyring | None:
+        """Return a keyring with these keys, if there are any."""
+        return cls(ordered) if (ordered := tuple(sorted(set(keys)))) else None
+
+    @property
+    def secrets(self) -> tuple[bytes, ...]:
+        """The keys without their generations, oldest first."""
+        return tuple(secret for _, secret in self.keys)
+
     @property
     def generation(self) -> int:
         """The generation of the newest key, from 1."""
@@ -68,6 +78,10 @@ class Keyring:
         if len(keys) > KEY_COUNT_MAX:
             raise _too_many(KEY_COUNT_MAX)
         return Keyring(keys)
+
+    def without(self, other: Keyring) -> Keyring | None:
+        """Return the keys that another keyring lacks, if there are any."""
+        return Keyring.of(set(self.keys) - set(other.keys))
 
     def encode(self) -> bytes:
         """Return the keys in the clear."""

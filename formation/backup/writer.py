@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 import threading
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import NamedTuple
 
@@ -72,7 +72,12 @@ def write_point(
 
 
 class PointWriter:
-    """Does the work of `write_point` in steps, for a caller that passes the objects on at its own pace."""
+    """Does the work of `write_point` in steps, for a caller that passes the objects on at its own pace.
+
+    Args:
+      earlier: disks of other points, by name, against which those that the base lacks are written. The store has their index.
+      inherited: the keys that those disks and the base need beside `keyring`. The new point then needs them too.
+    """
 
     def __init__(
         self,
@@ -83,16 +88,19 @@ class PointWriter:
         base: bytes | None,
         attachment: bytes,
         repair: bool,
+        earlier: Mapping[str, Disk] | None = None,
+        inherited: Keyring | None = None,
     ) -> None:
         self.total_bytes = sum(disk.size_bytes for disk in disks)
         self.disks: list[Disk] = []
         """The disks that have been written so far."""
-        self._store, self._cipher, self._attachment = store, Cipher(keyring), attachment
+        self._store, self._cipher, self._attachment = store, Cipher(keyring, inherited), attachment
         # Reject invalid names and sizes before hours of reading.
         encrypt_root(self._cipher, Root(tuple(Disk(disk.name, disk.size_bytes, None) for disk in disks), attachment))
         self._base_data = b"" if base is None else store.get(base)
         self._old = decrypt_root(self._cipher, self._base_data) if self._base_data else Root((), b"")
-        self._writers = [_DiskWriter(store, self._cipher, disk, self._old.disk(disk.name), repair=repair) for disk in disks]
+        bases = {**(earlier or {}), **{disk.name: disk for disk in self._old.disks}}
+        self._writers = [_DiskWriter(store, self._cipher, disk, bases.get(disk.name), repair=repair) for disk in disks]
 
     def read_disks(self, ahead_count: int = AHEAD_COUNT) -> Generator[int, None, None]:
         """Store all but the root, and yield the position within the disks after each leaf page. The caller must close it.

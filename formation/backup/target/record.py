@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from formation.backup.keyring import Keyring, seal_keyring
 from formation.backup.target.history import Schedule
+from formation.backup.target.key_box import KeyBox
 from formation.backup.target.location import Access
 from formation.core.app import AppRelease, to_older_service, without_newer_fields, without_project
 from formation.core.codec import decode, encode, verify_ed25519
@@ -85,6 +86,8 @@ class SavedVolume(msgspec.Struct, frozen=True, kw_only=True):
     """Identifies the capture to the VM's hypervisor, so that the next backup reads only the changes."""
     volume_id: str = ""
     """Tells the volume from an earlier one of the same name. Empty: not known."""
+    key_box: KeyBox | None = None
+    """Lets the next backup keep its blocks, even if another VM has the volume by then."""
 
     @classmethod
     def of(cls, volume: VolumeSpec | VolumeRecord, backups: BackupSet, point: Point) -> SavedVolume:

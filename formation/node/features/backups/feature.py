@@ -9,6 +9,7 @@ from formation.backup.archive import MEDIA_TYPE
 from formation.node.advertise import Advertiser
 from formation.node.feature import Feature
 from formation.node.features.backups.access import is_read_permitted
+from formation.node.features.backups.capture.volume_keys import VolumeKeys
 from formation.node.features.backups.drills.disks import DrillDisks
 from formation.node.features.backups.drills.fetch import DrillApi
 from formation.node.features.backups.drills.problems import drill_problems
@@ -74,7 +75,11 @@ def backup_targets_feature(
     folder_tasks = FolderTasks(local, host_folders, targets, advertiser)
     return Feature(
         name="backup targets",
-        tasks=[Task("backups", targets.run), Task("folder restores", folder_tasks.expire)],
+        tasks=[
+            Task("backups", targets.run),
+            Task("folder restores", folder_tasks.expire),
+            Task("volume keys", partial(VolumeKeys(local).follow, copies)),
+        ],
         routes=[
             *TargetApi(local, targets).routes(),
             *RestoreApi(local, copies, disk_sets, pack, imports, targets).routes(),

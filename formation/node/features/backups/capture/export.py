@@ -6,24 +6,26 @@ that neither the guest nor its copies wait for the target.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import closing
 from dataclasses import dataclass
+from functools import reduce
 
 import trio
-from msgspec.structs import replace
+from msgspec import UNSET, UnsetType
 
-from formation.backup.cipher import Cipher
-from formation.backup.index import decrypt_root
-from formation.backup.objects import LEAF_LEVEL, decode_header, object_id
+from formation.backup.keyring import Keyring
 from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK, DiskSource
+from formation.backup.target.key_box import lock_keys
 from formation.backup.writer import PointWriter
-from formation.core.errors import DecodeError, NotFoundError
 from formation.core.ids import is_vm_id
 from formation.core.units import MIB
+from formation.node.features.backups.capture.bases import Bases, OpenBase
 from formation.node.features.backups.capture.buffers import Outbox, Spool
-from formation.node.features.backups.capture.messages import ID_COUNT_MAX, Base, Coordinator, Task, Tree
+from formation.node.features.backups.capture.messages import ID_COUNT_MAX, Coordinator, Task, Tree
 from formation.node.features.backups.capture.subjects import Subject
+from formation.node.features.backups.capture.volume_keys import VolumeKeys
+from formation.releases import Capability
 from formation.vmm.copies.service import Copies
 from formation.vmm.hypervisor.capture import Capture, for_reader
 
@@ -44,6 +46,7 @@ class Export:
     task: Task
     subject: Subject
     coordinator: Coordinator
+    volume_keys: VolumeKeys
     reader: str
     """Identifies the target among those of all nodes."""
 
@@ -52,8 +55,8 @@ class Export:
         if await self._has_few_changes():
             return None
         with closing(self._new_spool()) as index:
-            base = await self._open_base(index)
-            async with self.subject.precopy(self._since(base)) as capture:
+            base = await self._bases(index).open()
+            async with self.subject.precopy(self._since(base.token)) as capture:
                 if await trio.to_thread.run_sync(_listed_bytes, capture) <= SPOOLED_SIZE_MAX_BYTES:
                     return None
                 return await self._write(capture, base, index, self.coordinator.take)
@@ -65,8 +68,8 @@ class Export:
             async def spool(objects: Mapping[bytes, bytes], _done_bytes: int, _total_bytes: int) -> None:
                 await trio.to_thread.run_sync(changes.add, objects)
 
-            base = await self._open_base(index)
-            async with self.subject.capture(self._since(base)) as capture:
+            base = await self._bases(index).open()
+            async with self.subject.capture(self._since(base.token)) as capture:
                 tree = await self._write(capture, base, index, spool)
             ids, done_bytes = changes.ids(), 0
             for start in range(0, len(ids), ID_COUNT_MAX):
@@ -80,20 +83,14 @@ class Export:
         base, vm_id = self.task.base, self.task.subject
         if base is None or base.is_damaged or not is_vm_id(vm_id):
             return False
-        changed_bytes = await self.copies.context.hypervisor.changed_bytes(vm_id, since=self._since(base))
+        changed_bytes = await self.copies.context.hypervisor.changed_bytes(vm_id, since=self._since(base.token))
         if changed_bytes is None or changed_bytes > SPOOLED_SIZE_MAX_BYTES:
             return False
         # The export would spool all data if it could not open the base.
-        with closing(self._new_spool()) as index, suppress(DecodeError, NotFoundError):
-            await self._fetch_pages([base.root], index)
-            return self._has_all_disks(index.get(base.root))
-        return False
+        with closing(self._new_spool()) as index:
+            return await self._bases(index).has_all_disks()
 
-    def _has_all_disks(self, root: bytes) -> bool:
-        """Decrypting the base's root also proves that the coordinator has not made the tree up."""
-        return self.subject.names <= {disk.name for disk in decrypt_root(Cipher(self.subject.keyring), root).disks}
-
-    async def _write(self, capture: Capture, base: Base | None, index: Spool, deliver: Deliver) -> Tree:
+    async def _write(self, capture: Capture, base: OpenBase, index: Spool, deliver: Deliver) -> Tree:
         subject, outbox = self.subject, Outbox(index)
         disks = [_MeteredDisk(disk) for disk in capture.disks]
         # The listed blocks include those that the guest has discarded.
@@ -102,9 +99,11 @@ class Export:
             outbox,
             subject.keyring,
             disks,
-            base=None if base is None else base.root,
+            base=base.root,
             attachment=subject.attachment,
-            repair=base is not None and base.is_damaged,
+            repair=base.is_damaged,
+            earlier=base.disks,
+            inherited=base.inherited,
         )
         positions = writer.read_disks(LEAF_COUNT_MAX)
         try:
@@ -115,6 +114,7 @@ class Export:
                 await trio.to_thread.run_sync(positions.close)
         written = writer.finish()
         await deliver(outbox.take(), total_bytes, total_bytes)
+        keyrings = [subject.keyring, *filter(None, [base.inherited])]
         return Tree(
             root=written.root,
             token=capture.token,
@@ -122,49 +122,31 @@ class Export:
             size_bytes=written.size_bytes,
             disks={disk.name: disk.top.size_bytes if disk.top else 0 for disk in writer.disks},
             image=subject.image,
-            sealed_keys=self.copies.keys.sealed_for(self.task.owner, subject.keyring),
+            sealed_keys=tuple(box for each in keyrings for box in self.copies.keys.sealed_for(self.task.owner, each)),
+            key_box=await self._hand_down(written.root, reduce(Keyring.merged, keyrings)),
         )
 
-    async def _open_base(self, index: Spool) -> Base | None:
-        """Fetch the base's index. Return None if that is incomplete, or has other keys."""
-        if (base := self.task.base) is None:
-            return None
-        try:
-            wanted = await self._fetch_pages([base.root], index)
-            has_all_disks = self._has_all_disks(index.get(base.root))
-            while wanted:
-                wanted = wanted[ID_COUNT_MAX:] + await self._fetch_pages(wanted[:ID_COUNT_MAX], index)
-        except (DecodeError, NotFoundError):
-            return None
-        return base if has_all_disks and not base.is_damaged else replace(base, token="")
+    async def _hand_down(self, root: bytes, keyring: Keyring) -> bytes | UnsetType:
+        """Let the volumes' next VMs inherit a tree's keys, unless a member's release would overlook inherited ones."""
+        subject = self.subject
+        if not self.copies.context.state.view.has_level(Capability.INHERITED_KEYS.since):
+            return UNSET
+        for volume in sorted(subject.volumes):
+            await self.volume_keys.remember(self.task.owner, volume, subject.keyring)
+        return lock_keys(keyring, subject.keyring.secrets[-1], root=root)
 
-    async def _fetch_pages(self, ids: Sequence[bytes], index: Spool) -> list[bytes]:
-        """Add pages to the index, and return the ids of the pages below them."""
-        pages = await self._local_pages(ids)
-        if rest := [each for each in ids if each not in pages]:
-            pages |= {object_id(page): page for page in await self.coordinator.pages(rest)}
-        if pages.keys() != set(ids):
-            raise NotFoundError("the target has lost a part of the base's index")
-        await trio.to_thread.run_sync(index.add, pages)
-        headers = map(decode_header, pages.values())
-        child_pages: list[bytes] = []
-        for header in headers:
-            if header.position.level > LEAF_LEVEL:
-                child_pages += header.children.values()
-        return child_pages
+    def _bases(self, index: Spool) -> Bases:
+        return Bases(
+            copies=self.copies,
+            task=self.task,
+            subject=self.subject,
+            coordinator=self.coordinator,
+            volume_keys=self.volume_keys,
+            index=index,
+        )
 
-    async def _local_pages(self, ids: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Return the pages that a whole base shares with the VM's own points, so that they need not cross the network."""
-        stores, set_id, base = self.copies.stores, self.task.subject, self.task.base
-        if base is None or base.is_damaged or not is_vm_id(set_id) or not stores.has(set_id):
-            return {}
-        store = stores.open(set_id)
-        with suppress(NotFoundError):
-            return await trio.to_thread.run_sync(lambda: {each: store.get(each) for each in ids if store.has(each)})
-        return {}
-
-    def _since(self, base: Base | None) -> str:
-        return for_reader("" if base is None else base.token, self.reader)
+    def _since(self, token: str) -> str:
+        return for_reader(token, self.reader)
 
     def _new_spool(self) -> Spool:
         return Spool(self.copies.context.ledger.folder)

@@ -11,7 +11,8 @@ from typing import Annotated, Any, Literal, Protocol, cast
 
 import msgspec
 
-from formation.backup.objects import OBJECT_SIZE_MAX_BYTES
+from formation.backup.objects import DISK_COUNT_MAX, OBJECT_SIZE_MAX_BYTES
+from formation.backup.target.key_box import KeyBox
 from formation.core.codec import decode
 from formation.core.model.copies import ObjectId, SealedKeys
 from formation.core.model.workload.container import APP_VM_SHARE_COUNT_MAX
@@ -37,6 +38,7 @@ class Base(msgspec.Struct, frozen=True, kw_only=True):
     """Identifies a capture since which the hypervisor knows the changes; empty: the disks are read in full."""
     is_damaged: bool = False
     """The target lacks some of its blocks, so the unchanged ones are offered too."""
+    key_box: KeyBox | msgspec.UnsetType = msgspec.UNSET
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,6 +53,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     """The id of the VM or volume."""
     target: _Text = ""
     base: Base | None = None
+    earlier: Annotated[tuple[Base, ...], msgspec.Meta(max_length=DISK_COUNT_MAX)] | msgspec.UnsetType = msgspec.UNSET
+    """The trees of other subjects, in which the target last got the volumes of this one."""
     permit: bytes = b""
     """The owner's permit. A node that has one of the owner's targets needs none."""
 
@@ -71,6 +75,7 @@ class Tree(msgspec.Struct, frozen=True, kw_only=True):
     """The stored size of each disk."""
     image: _Text
     sealed_keys: Annotated[tuple[SealedKeys, ...], msgspec.Meta(max_length=8)]
+    key_box: KeyBox | msgspec.UnsetType = msgspec.UNSET
 
 
 class Reached(msgspec.Struct, frozen=True, tag="reached"):

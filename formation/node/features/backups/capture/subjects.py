@@ -40,6 +40,9 @@ class Subject:
     """Some disks, and all else that their tree needs."""
 
     names: frozenset[str]
+    volumes: frozenset[str]
+    """Those of the disks that are named volumes."""
+    only_on: tuple[str, ...]
     keyring: Keyring
     attachment: bytes = field(repr=False)
     image: str
@@ -68,6 +71,8 @@ async def disks_of_vm(local: LocalNode, copies: Copies, disk_sets: DiskSets, vm_
     await context.check_disks(record)
     return Subject(
         names=names,
+        volumes=frozenset(record.spec.named_volumes),
+        only_on=record.spec.only_on,
         keyring=await copies.keys.for_runner(record),
         attachment=await attachment_of(context, record),
         image=running_image(record.spec),
@@ -114,6 +119,8 @@ def detached_volume(local: LocalNode, copies: Copies, disk_sets: DiskSets, volum
     purpose = encode(["formation-detached-volume-1", volume.owner, volume.disk_id])
     return Subject(
         names=frozenset([volume.name]),
+        volumes=frozenset([volume.name]),
+        only_on=volume.only_on,
         keyring=Keyring(((1, hmac.digest(copies.context.key.seed, purpose, "sha256")),)),
         attachment=encode_attachment(Attachment(spec=spec, secrets=b"")),
         image=spec.image,

@@ -31,6 +31,7 @@ from formation.node.features.backups.capture.messages import (
     Task,
 )
 from formation.node.features.backups.capture.subjects import detached_volume, disks_of_vm
+from formation.node.features.backups.capture.volume_keys import VolumeKeys
 from formation.node.features.backups.peer_jobs import REQUEST_TIMEOUT_S, SILENCE_S_MAX
 from formation.node.proxy.permit import parse_permit
 from formation.node.queries.local import LocalNode
@@ -62,7 +63,14 @@ async def perform(
         subject = detached_volume(local, copies, disk_sets, volume)
     else:
         subject = await disks_of_vm(local, copies, disk_sets, task.subject, participant)
-    export = Export(copies=copies, task=task, subject=subject, coordinator=coordinator, reader=f"{caller}/{task.target}")
+    export = Export(
+        copies=copies,
+        task=task,
+        subject=subject,
+        coordinator=coordinator,
+        volume_keys=VolumeKeys(local),
+        reader=f"{caller}/{task.target}",
+    )
     tree = await (export.precopy() if task.kind == "precopy" else export.export())
     return replace(_result_of(participant), tree=tree, mirrored=participant.mirrored or UNSET)
 

@@ -18,9 +18,11 @@ import msgspec
 import trio
 
 from formation.backup.cipher import MissingKeyError
+from formation.backup.keyring import Keyring
 from formation.backup.objects import OBJECT_SIZE_MAX_BYTES, SLOT_COUNT, object_id
 from formation.backup.reader import restore_disk
 from formation.backup.target.drills import workflow_name
+from formation.backup.target.key_box import KeyBox, unlock_keys
 from formation.core.codec import decode, encode
 from formation.core.errors import DecodeError, DeniedError, FormationError, HostError, NotFoundError, UnavailableError
 from formation.core.ids import NodeId
@@ -60,6 +62,7 @@ class WantedDisk(msgspec.Struct, frozen=True, kw_only=True):
     set_id: str
     root: ObjectId
     data_bytes: Annotated[int, msgspec.Meta(ge=0, le=1 << 56)]
+    key_box: KeyBox | msgspec.UnsetType = msgspec.UNSET
 
 
 class StagedDisk(msgspec.Struct, frozen=True, tag="staged"):
@@ -143,7 +146,7 @@ class DrillDisks:
         await _send(stream, encode(_Message(last)))
 
     async def _write(self, wanted: WantedDisk, read: Read, opened: OpenTransfer | None = None) -> StagedDisk | NoDisk:
-        stores, keyring = self._copies.stores, await self._copies.keys.local(wanted.set_id) if self._is_own(wanted) else None
+        stores, keyring = self._copies.stores, await self._keys_of(wanted)
         if keyring is None:
             return NoDisk("keys", f"{self._local.settings.name} does not have the keys of volume {wanted.volume}")
 
@@ -168,6 +171,13 @@ class DrillDisks:
         except HostError as exc:
             return NoDisk("space", exc.message)
         return StagedDisk(disk_id, -(-used_bytes // MIB))
+
+    async def _keys_of(self, wanted: WantedDisk) -> Keyring | None:
+        """Return the keys of the tree's VM, and those that the tree has inherited."""
+        keyring = await self._copies.keys.local(wanted.set_id) if self._is_own(wanted) else None
+        if keyring is None or not wanted.key_box:
+            return keyring
+        return unlock_keys(wanted.key_box, keyring.secrets, root=wanted.root)
 
     def _is_own(self, wanted: WantedDisk) -> bool:
         """Whether the keys are the account's, and the volume is the app's."""

@@ -180,6 +180,7 @@ class _Fetch:
             set_id=volume.set_id,
             root=volume.root,
             data_bytes=volume.size_bytes if volume.data_bytes is None else volume.data_bytes,
+            key_box=volume.key_box or UNSET,
         )
         node_id = self._home_of(volume.name)
         if isinstance(disk := await self.disks.stage(node_id, wanted, read, opened), NoDisk):

@@ -31,6 +31,7 @@ from formation.core.errors import DecodeError, NotFoundError
 from formation.core.event.copies import import_set_id
 from formation.core.ids import check_digest, check_label
 from formation.core.units import MIB
+from formation.node.features.backups.capture.volume_keys import VolumeKeys
 from formation.node.features.backups.points.imports import PointImports
 from formation.node.features.backups.targets.connection import Connection
 from formation.node.features.backups.targets.transfers import OpenTransfer, Transfer, Transfers
@@ -120,6 +121,8 @@ class Download:
         disk_id, used_bytes = await disks.stage_volume(self.owner, name, identity, write)
         if volume.salvage_keyring and not is_written:
             await write(disks.retention.folders.path(disk_id) / disk_file(name))
+        if not volume.stored_as:
+            await VolumeKeys(self.local).remember(self.owner, name, Keyring.decode(volume.keyring))
         await self.send({"disk": {"disk_id": disk_id, "used_mib": -(-used_bytes // MIB)}, "is_incomplete": is_incomplete})
 
     async def _begin_disk(self, opened: OpenTransfer, volume: WantedVolume, path: Path) -> bool:

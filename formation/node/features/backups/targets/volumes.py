@@ -1,6 +1,7 @@
 """Sends an app's named volumes to a target, as they are at one moment.
 
-A volume is read from its disk. One that no VM has comes from its last point instead, if that has all its writes.
+A volume is read from its disk. One that no VM has comes from its last point instead, if that has all its writes
+and the target has no tree that its file could continue.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from functools import partial
 from itertools import chain
 from typing import Literal
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from formation.backup.target.packs import Packs
@@ -86,13 +88,18 @@ class Volumes:
     """See `Contents`."""
     _bases: dict[str, Base] = field(default_factory=dict)
     """Maps the id of a VM or of a detached volume to the tree against which its next backup is written."""
+    _earlier: dict[str, Base] = field(default_factory=dict)
+    """Maps a volume's name to its last tree, if another subject can continue that."""
     _base_sizes_bytes: dict[str, int] = field(default_factory=dict)
 
     async def continue_from(self, backup: AppBackup) -> None:
         """Send only what differs from an earlier backup, and what the target has lost of that one."""
         for volume in sorted(backup.volumes, key=lambda each: each.taken_ms):
             is_whole = await self.connection.run(self.packs.is_whole, volume.root)
-            self._bases[volume.set_id] = Base(root=volume.root, token=volume.token, is_damaged=not is_whole)
+            base = Base(root=volume.root, token=volume.token, is_damaged=not is_whole, key_box=volume.key_box or UNSET)
+            self._bases[volume.set_id] = base
+            if volume.key_box:
+                self._earlier[volume.name] = base
             self._base_sizes_bytes[volume.set_id] = volume.size_bytes
 
     async def send(self, app: AppRecord, mounted: Collection[str]) -> SentVolumes:
@@ -147,7 +154,7 @@ class Volumes:
                     continue
                 results = await run_together(self.local, self.copies, self.disk_sets, [assignment])
                 if (tree := results[subject].tree) is not None:
-                    self._bases[subject] = Base(root=tree.root, token=tree.token)
+                    self._bases[subject] = Base(root=tree.root, token=tree.token, key_box=tree.key_box)
                     self._base_sizes_bytes[subject] = tree.size_bytes
             if self.packs.sent_bytes - before_bytes <= LAST_ROUND_SIZE_MAX_BYTES:
                 return
@@ -169,9 +176,13 @@ class Volumes:
         report = partial(
             self.report, f"sending {', '.join(self.local.own_volume(each.name, each.owner) for each in volumes)} to"
         )
+        base = self._bases.get(subject)
+        earlier = tuple(
+            dict.fromkeys(found for each in volumes if (found := self._earlier.get(each.name, base)) and found != base)
+        )
         return Assignment(
             node_of(self.local, subject) if first.taken_ms else first.node_id,
-            Task(kind=kind, owner=first.owner, subject=subject, target=self.target_name, base=self._bases.get(subject)),
+            Task(kind=kind, owner=first.owner, subject=subject, target=self.target_name, base=base, earlier=earlier or UNSET),
             _Destination(self.connection, self.packs, report, size_max_bytes),
         )
 
@@ -220,7 +231,9 @@ class Volumes:
             raise CaptureInterruptedError(f"volume {self.local.own_volume(volume.name, volume.owner)} is being detached")
         saved = self._find_point(volume, volume.point)
         behind_ms = math.inf if saved is None else volume.written_ms - saved.taken_ms
-        if behind_ms > 0 and self._has_readable_file(volume):
+        # A point has none of the blocks that the target's tree has inherited.
+        is_continued = volume.name in self._earlier and volume.written_ms > 0
+        if (behind_ms > 0 or is_continued) and self._has_readable_file(volume):
             return None
         if behind_ms > STALE_AFTER_MS and is_required and volume.disk_id:
             hint = "start or upgrade the volume's node: formation volume list"
@@ -303,4 +316,5 @@ def _from_tree(volume: VolumeRecord, subject: str, tree: Tree) -> SavedVolume:
         data_bytes=tree.disks[volume.name],
         image=tree.image,
         sealed_keys=tree.sealed_keys,
+        key_box=tree.key_box or None,
     )
