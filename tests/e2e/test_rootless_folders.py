@@ -1,4 +1,4 @@
-"""A node without root serves a host folder with its attributes, its ACLs and the mounts inside it."""
+"""A node without root serves a host folder with its attributes, ACLs and inner mounts, and adds one to a running VM."""
 
 import json
 import os
@@ -57,3 +57,11 @@ def test_a_node_without_root_serves_attributes_acls_and_inner_mounts(tmp_path, p
         assert ask("cat disk/film; echo new >disk/new; sync") == "...."
         assert ((disk / "new").read_text(), (disk / "new").stat().st_uid) == ("new\n", USER)
         assert int(ask("stat -c %i disk/film")) != film.stat().st_ino
+
+        boot_id, late = ask("cat /proc/sys/kernel/random/boot_id"), host.file("late/notes")
+        os.chown(late.parent, USER, USER)
+        mounts.append(f"{late.parent}:/late")
+        write(tmp_path, {"compose.yaml": json.dumps(compose).encode()})
+        formation("up", "-f", str(tmp_path / "compose.yaml"), "--yes")
+        assert ask("cat /late/notes /proc/sys/kernel/random/boot_id; touch /late/new") == "...." + boot_id
+        assert (late.parent / "new").stat().st_uid == USER

@@ -90,3 +90,27 @@ def test_a_failure_restarts_the_app_vm_and_the_release_succeeds():
         assert (db.vm.has_ended, owner.has_mounted_films()) == (True, True)
 
     check(story)
+
+
+def test_only_its_service_waits_for_a_folder_that_has_gone_since_the_plan():
+    async def story(owner):
+        db, films = await owner.start(), real_path(owner.world, 1, FILMS)
+        view = owner.world[1].state.view
+        count = len(view.vm(db.vm.vm_id).spec.shares)
+
+        def lose_and_list():
+            if len(view.vm(db.vm.vm_id).spec.shares) > count:
+                del db.vm.containers.mounts
+                films.rmdir()
+            return type(db.vm.containers).mounts(db.vm.containers)
+
+        db.vm.containers.mounts = lose_and_list
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(owner.up)
+            await eventually(lambda: "will be mounted" in view.vm(db.vm.vm_id).status.rest)
+            await trio.sleep(10)
+            assert not owner.world.processes("web")
+            films.mkdir()
+        assert (owner.world.processes("db"), owner.has_mounted_films()) == ([db], True)
+
+    check(story)
