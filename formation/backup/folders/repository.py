@@ -7,7 +7,7 @@ keeps what an interrupted one has sent. Losing the ledger costs only time.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -22,7 +22,7 @@ from formation.backup.folders.files import (
     has_own_name,
     is_essential,
 )
-from formation.backup.folders.refill import damaged_files, refill
+from formation.backup.folders.refill import Refill, Version, damaged_files, read_files
 from formation.backup.folders.restic import Restic
 from formation.backup.store import storage_errors
 from formation.backup.target.record import FolderRepository, WriterKey, folder_password
@@ -155,18 +155,28 @@ class ResticRepository:
             self._save()
         return {each for each in snapshots if each not in present or not ledger.is_whole[each]}
 
-    def repair_from(self, donor: ResticRepository, snapshots: Collection[str]) -> None:
-        """Store what these snapshots have lost of their files, as far as another target's repository has the same files."""
-        if not donor._ledger.essentials:
-            return
+    def lost_files(self, snapshots: Collection[str]) -> list[Version]:
+        """Return files of these snapshots that another target's repository could complete."""
         self.prepare()
+        return damaged_files(self._restic(), snapshots)
+
+    def lend(self, files: Collection[Version], take: Callable[[bytes], None]) -> None:
+        """See `read_files`. It changes nothing, and so needs no lock."""
+        if self._ledger.essentials:
+            read_files(self._restic(), files, take)
+
+    def begin_refill(self, files: Collection[Version]) -> Refill:
+        """Prepare for the result of another repository's `lend`. The caller must call `end_refill`."""
         ledger = self._ledger
-        if files := damaged_files(self._restic(), snapshots):
-            ledger.is_whole = {each: True for each, is_whole in ledger.is_whole.items() if is_whole}
-            ledger.has_garbage = True
-            self._save()
-            refill(self._restic(), donor._restic(), files)
-            self._save()
+        ledger.is_whole = {each: True for each, is_whole in ledger.is_whole.items() if is_whole}
+        ledger.has_garbage = True
+        self._save()
+        return Refill(self._restic(), files)
+
+    def end_refill(self, refill: Refill) -> None:
+        """Note what has been stored."""
+        refill.close()
+        self._save()
 
     def prune(self, kept: Collection[str], *, now_ms: int, is_urgent: bool) -> None:
         """Forget all other snapshots. Delete their data if that is due, unless a kept one is damaged."""

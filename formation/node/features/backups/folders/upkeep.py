@@ -5,17 +5,25 @@ A snapshot stays as long as a record names it, so folders follow the retention o
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
+import trio
+
+from formation.backup.folders.refill import Refill, Version
 from formation.backup.folders.repository import ResticRepository, known_repositories
 from formation.backup.target.record import AppBackup, FolderRepository, SavedFolder, WriterKey
 from formation.backup.target.storage import TargetFullError
 from formation.core.errors import FormationError, HostError
 from formation.node.features.backups.folders.serving import TargetConnection
 from formation.node.queries.local import LocalNode
+
+TakePiece = Callable[[bytes], Awaitable[None]]
+Donor = Callable[[str, Sequence[Version], TakePiece], Awaitable[None]]
+"""Takes the last three arguments of `lend_files`."""
 
 
 class OwnTarget(Protocol):
@@ -54,20 +62,32 @@ async def verify_folders(
 
 
 async def repair_folders(
-    local: LocalNode,
-    connection: TargetConnection,
-    target: OwnTarget,
-    saved: Iterable[SavedFolder],
-    *,
-    donor: OwnTarget,
-    donor_connection: TargetConnection,
+    local: LocalNode, connection: TargetConnection, target: OwnTarget, saved: Iterable[SavedFolder], donor: Donor
 ) -> None:
-    """Complete the damaged snapshots from another target of this node, which is only read and needs no lock."""
+    """Complete the damaged snapshots from another target."""
     for known, snapshots in _by_repository(saved).values():
         repository = await open_repository(local, connection, target, known)
-        if damaged := await connection.run(repository.damaged, snapshots):
-            other = await open_repository(local, donor_connection, donor, FolderRepository(name=known.name))
-            await connection.run(repository.repair_from, other, damaged)
+        damaged = await connection.run(repository.damaged, snapshots)
+        if not damaged or not (files := await connection.run(repository.lost_files, damaged)):
+            continue
+        refill = await connection.run(repository.begin_refill, files)
+        try:
+            await donor(known.name.partition(".")[2], files, partial(_store_piece, connection, refill))
+        finally:
+            with trio.CancelScope(shield=True):
+                await connection.run(repository.end_refill, refill)
+
+
+async def _store_piece(connection: TargetConnection, refill: Refill, piece: bytes) -> None:
+    await connection.run(refill.take, piece)
+
+
+async def lend_files(
+    local: LocalNode, connection: TargetConnection, target: OwnTarget, source: str, files: Sequence[Version], take: TakePiece
+) -> None:
+    """Read files for the repair of another target. `source` is the part of a repository's name after its writer."""
+    repository = await open_repository(local, connection, target, FolderRepository(name=f"{target.key.writer}.{source}"))
+    await connection.run(repository.lend, files, partial(trio.from_thread.run, take))
 
 
 async def prune_folders(

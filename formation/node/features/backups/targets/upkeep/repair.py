@@ -12,7 +12,6 @@ from functools import partial
 from typing import Annotated
 
 import msgspec
-import structlog
 import trio
 
 from formation.backup.objects import OBJECT_SIZE_MAX_BYTES, object_id
@@ -24,16 +23,13 @@ from formation.core.errors import DeniedError, FormationError, NotFoundError, Un
 from formation.core.ids import NodeId, check_label
 from formation.core.model.copies import ObjectId
 from formation.node.features.backups.access import target_nodes
-from formation.node.features.backups.folders.upkeep import repair_folders
 from formation.node.features.backups.peer_jobs import request_job, serve_jobs
 from formation.node.features.backups.targets.connection import Connection
 from formation.node.features.backups.targets.entry import Entry
 from formation.node.features.backups.targets.sources import Sources
-from formation.node.features.backups.targets.upkeep.inspection import inspect_folders
+from formation.node.features.backups.targets.upkeep.library_repair import LibraryRepairs
 from formation.node.features.backups.targets.upkeep.visit import Visit
 from formation.node.queries.local import LocalNode
-
-log = structlog.get_logger(__name__)
 
 PROTOCOL = "/formation/backup-repair/1"
 # One pack.
@@ -61,6 +57,7 @@ class Repairs:
         self._local = local
         self._sources = sources
         self._find_entry = find_entry
+        self.libraries = LibraryRepairs(local, find_entry)
         serve_jobs(local, PROTOCOL, self._serve)
 
     async def repair(self, visit: Visit, repository: Repository, damaged: Sequence[BackupName]) -> None:
@@ -86,23 +83,6 @@ class Repairs:
         await visit.run(packs.flush)
         for name in damaged:
             await visit.run(repository.restore_record, name)
-
-    async def repair_libraries(self, visit: Visit) -> None:
-        """Send what this node's other targets have of the damaged snapshots. No repository may be open.
-
-        The targets of other nodes have other keys.
-        """
-        local, target, (saved, _) = self._local, visit.target, await visit.saved_folders()
-        for node_id, name in target_nodes(local, target.account):
-            if node_id == local.node_id and name != target.name and visit.damaged_snapshots:
-                visit.report("repairing the folders at")
-                try:
-                    donor = self._find_entry(target.account, name).target
-                    with closing(Connection(donor.access)) as connection:
-                        await repair_folders(local, visit.connection, target, saved, donor=donor, donor_connection=connection)
-                except FormationError as exc:
-                    log.info("backup.not_repaired", target=target.name, donor=name, error=exc.message)
-                await inspect_folders(visit, saved, 0.0)
 
     async def _from_cluster(self, set_id: str, ids: Sequence[bytes]) -> Sequence[bytes]:
         if self._local.state.view.backup_set(set_id) is None:

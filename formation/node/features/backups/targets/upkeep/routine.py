@@ -75,7 +75,7 @@ async def repair_app(visit: Visit, app: str, repairs: Repairs, *, is_requested: 
         if visit.damaged_snapshots:
             await inspect_folders(visit, (await visit.saved_folders())[0], 0.0)
         if visit.damaged_snapshots and is_due:
-            await repairs.repair_libraries(visit)
+            await repairs.libraries.repair(visit)
         async with visit.repository(app) as repository:
             damaged = await assess(visit, repository, app)
             if damaged and is_due:

@@ -2,6 +2,7 @@
 
 import os
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,7 +19,7 @@ from formation.core.spec import VmSpec
 from formation.node.features.backups.folders.peers import run_task
 from formation.node.features.backups.folders.saving import save_folders
 from formation.node.features.backups.folders.serving import FileService
-from formation.node.features.backups.folders.upkeep import prune_folders, repair_folders, verify_folders
+from formation.node.features.backups.folders.upkeep import lend_files, prune_folders, repair_folders, verify_folders
 from formation.node.features.backups.targets.connection import Connection
 from formation.vmm.devices.folders.offers import FolderOffers, Offer
 from tests.unit.node.nodes import USER
@@ -103,8 +104,12 @@ class Home:
             return await verify_folders(self.local, connection, self.target, saved, share=share)
 
     async def repair_from(self, other, *saved):
-        with self.connect() as connection, other.connect() as theirs:
-            await repair_folders(self.local, connection, self.target, saved, donor=other.target, donor_connection=theirs)
+        with other.connect() as theirs:
+            await self.repair(partial(lend_files, self.local, theirs, other.target), *saved)
+
+    async def repair(self, donor, *saved):
+        with self.connect() as connection:
+            await repair_folders(self.local, connection, self.target, saved, donor)
 
     async def prune(self, *saved, is_urgent=False):
         with self.connect() as connection:
