@@ -689,6 +689,18 @@ async def test_a_move_waits_for_a_node_that_has_just_restarted(tmp_path, autojum
         assert await nodes[source].vmm.move_vm(vm_id, target_id) == target_id
 
 
+async def test_an_invalid_move_is_rejected_without_waiting_for_a_target(tmp_path, autojump_clock):
+    async with cluster(tmp_path) as nodes:
+        vm_id = await nodes.run_vm(failover_s=0)
+        other = next(index for index in nodes.running if index != nodes.holder(vm_id))
+        await nodes.kill(other)
+        nodes.partition(other)
+        await nodes.boot_machines(other)
+        await trio.sleep(2)
+        with trio.fail_after(0.1), pytest.raises(FormationError):
+            await nodes[other].vmm.move_vm(vm_id)
+
+
 async def test_a_round_of_copying_just_after_a_move_is_no_failure(tmp_path, autojump_clock):
     async with cluster(tmp_path) as nodes:
         vm_id = await copied_vm(nodes, every_s=5)

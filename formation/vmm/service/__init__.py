@@ -21,7 +21,7 @@ from formation.core.errors import ConflictError
 from formation.core.ids import NodeId
 from formation.core.model.sharing import SharingPolicy
 from formation.core.own_names import own_name
-from formation.core.spec import Cordon, Desired
+from formation.core.spec import Cordon, Desired, VmRecord
 from formation.supervision import Task, TaskStatus, start_tasks, supervise
 from formation.vmm.allocator.autoscaler import Scaler
 from formation.vmm.allocator.cordon import LocalCordon
@@ -175,8 +175,18 @@ class VmmService:
           ConflictError: the VM is not here, cannot migrate, or fits on no other node.
           FormationError: the migration failed, and the VM stays here.
         """
-        await self.context.placer.await_targets(to)
         vm_id = self.guests.enclosing_id(vm_id)
+        self._movable_record(vm_id)
+        await self.context.placer.await_targets(to)
+        # The VM may have changed meanwhile.
+        record = self._movable_record(vm_id)
+        self.context.placer.pick(record, to)
+        await self.steps.sleeper.request_wake(record)
+        self.context.migration.reset_failures()
+        return await self.context.migration.request(vm_id, to, schedule=self.context.workers.schedule)
+
+    def _movable_record(self, vm_id: str) -> VmRecord:
+        """Return the record of a VM that can leave this node, or raise `FormationError`."""
         record = self.context.state.view.vm(vm_id)
         if (
             record is not None
@@ -194,10 +204,7 @@ class VmmService:
             why_not, hint = migration_blocker(record.spec)
         if why_not:
             raise ConflictError(f"cannot migrate {own_name(record.spec.name)}: {why_not}", hint=hint)
-        self.context.placer.pick(record, to)
-        await self.steps.sleeper.request_wake(record)
-        self.context.migration.reset_failures()
-        return await self.context.migration.request(vm_id, to, schedule=self.context.workers.schedule)
+        return record
 
     def host_report(self) -> dict[str, Any]:
         """Describe this host's hypervisor, accelerator, capacity and GPUs."""
