@@ -297,7 +297,7 @@ def test_a_restore_does_not_take_the_backups_that_a_cut_off_machine_goes_on_maki
         await trio.sleep(200)
         plan = await do(lambda cloud: cloud.apps.plan_restore(APP), 1)
         assert plan.found.backup.node_name == "n1"
-        assert plan.has_rival
-        assert any(each.startswith("machine n0") and "has also made backups" in each for each in plan.notes)
+        with pytest.raises(UsageError, match=r"machine n0 .* has also made backups"):
+            await do(lambda cloud: cloud.apps.restore(APP), 1)
 
     play(story, voter_count=3)

@@ -53,11 +53,12 @@ class RestorePlan:
 
     name: str
     questions: tuple[str, ...]
-    """What would be replaced or differ. Such a plan is applied only with `yes`."""
+    """What would be replaced or differ. A person is asked about all of them, and `needs_yes` says whether a script is."""
     notes: tuple[str, ...] = ()
     """What else its owner should know about the backup."""
-    has_rival: bool = False
-    """Whether a note names another machine whose backup may be the right one. A terminal then asks, and a script goes on."""
+    rivals: tuple[str, ...] = ()
+    contest: str = ""
+    """Both are among the questions, and as in `Choice`."""
     objection: ConflictError | None = None
     """The backup may lack the data that it would replace. `yes` does not confirm that; its exact time does."""
 
@@ -120,6 +121,11 @@ class RestorePlan:
     def keeps_data(self) -> bool:
         """Whether an interrupted command has already started the app on this backup, so that only the rest is done."""
         return self.attempt.replaced is not None
+
+    @property
+    def needs_yes(self) -> bool:
+        """Whether it is applied only with `yes`. Scripts for version 0.3.0 know no rivals, so those alone stop none."""
+        return any(each not in self.rivals for each in self.questions)
 
     def unconfirmed(self) -> RestorePlan:
         """Return the plan that applies if nobody can confirm `saved_access`."""
@@ -198,7 +204,8 @@ def plan_restore(
         name=session.name,
         questions=start.questions,
         notes=start.notes,
-        has_rival=search.choice.has_rival,
+        rivals=tuple(each for each in search.choice.rivals if each in start.questions),
+        contest=search.choice.contest if search.choice.contest in start.questions else "",
         objection=None if start.attempt.replaced else _objection(given, search.choice, changes),
         found=changes.found,
         key=key,

@@ -73,9 +73,11 @@ class Choice:
     libraries: Found | None = None
     """With a point of the cluster, which has no libraries: the backup at a target that has them."""
     notes: list[str] = field(default_factory=list)
-    has_rival: bool = False
-    """Whether a note names another machine whose backup may be the right one."""
     questions: list[str] = field(default_factory=list)
+    rivals: list[str] = field(default_factory=list)
+    """The questions that name another machine whose backup may be the right one."""
+    contest: str = ""
+    """The one among them that says that two other machines make backups side by side, so that the choice is a guess."""
     objections: list[FormationError] = field(default_factory=list)
     losses: list[str] = field(default_factory=list)
     """The findings by which it may not be the app's data, such as a far smaller size. `--yes` lets it replace no data."""
@@ -85,6 +87,11 @@ class Choice:
         self.questions.append(text)
         if not wanted.names(self.found.backup.taken_ms):
             self.losses.append(text)
+
+    def add_rival(self, text: str) -> None:
+        """Add such a question."""
+        self.questions.append(text)
+        self.rivals.append(text)
 
 
 def parse_at(at: str | None, now_ms: int) -> int | None:
@@ -226,12 +233,13 @@ class Selection:
                 choice.add_loss(f"{message}; --machine {_short_id(other)} chooses that one", self._wanted)
             elif other.writer in rivals and other.until_ms >= first_ms:
                 message = f"machines {found.machine} and {other.machine} both make backups of {found.backup.app}"
-                choice.notes.append(f"{message}; --machine {_short_id(other)} chooses that of the latter")
-                choice.losses.append(choice.notes[-1])
-                choice.has_rival = True
+                choice.contest = f"{message}; --machine {_short_id(other)} chooses that of the latter"
+                choice.add_rival(choice.contest)
+                choice.losses.append(choice.contest)
             else:
-                choice.notes.append(f"{text}; --machine {_short_id(other)} chooses that one")
-                choice.has_rival |= other.writer in rivals or (other.until_ms > found.until_ms and not is_named)
+                is_rival = other.writer in rivals or (other.until_ms > found.until_ms and not is_named)
+                add = choice.add_rival if is_rival else choice.notes.append
+                add(f"{text}; --machine {_short_id(other)} chooses that one")
 
     def _first_ms(self, found: Found) -> int:
         """Return the time of the first backup by the same machine."""

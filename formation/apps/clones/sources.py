@@ -73,6 +73,8 @@ class Past:
         self._secrets = opened.secrets
         self.target = Target(services=opened.services)
         self.questions = [] if found.is_authentic else ["its target was added with another key, so anybody may have written it"]
+        if choice.contest:
+            self.questions.append(choice.contest)
         report("note", "", f"using the backup of {time_text(found.backup.taken_ms)} at {source_text(found.source)}")
         for warning in (*found.backup.warnings, *choice.notes, *choice.questions, *adapted.questions):
             report("warning", "", warning)

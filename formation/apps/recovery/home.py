@@ -66,7 +66,9 @@ class PlannedApp:
     def describe(self) -> Iterator[str]:
         """Yield the details of its plan."""
         if self.plan is not None:
-            yield from (*self.plan.folders.notes, *self.plan.notes, *self.questions)
+            yield from (*self.plan.folders.notes, *self.plan.notes)
+            # Those are among the warnings.
+            yield from (each for each in self.questions if each not in self.plan.rivals)
         if self.error is not None:
             yield f"not possible so far: {self.error.message}"
         if self.project is not None:
@@ -87,9 +89,16 @@ def pending_entries(account: Account) -> set[str]:
 class HomeRecovery:
     """One command. Making it changes nothing, and `apps`, `settings` and `notes` are then its plan."""
 
-    def __init__(self, account: Account, home: SavedHome, *, lost_apps: Collection[str] = (), timeout_s: float | None) -> None:
-        """`lost_apps` are deployed here, but cannot continue as they are. Rule 1 applies to them too."""
-        self._lost_apps = lost_apps
+    def __init__(
+        self, account: Account, home: SavedHome, *, lost_apps: Collection[str] = (), timeout_s: float | None, is_attended: bool
+    ) -> None:
+        """Plan it.
+
+        Args:
+          lost_apps: they are deployed here, but cannot continue as they are. Rule 1 applies to them too.
+          is_attended: a person confirms the plan. Otherwise an app stays down if the choice of its backup is a guess.
+        """
+        self._lost_apps, self._is_attended = lost_apps, is_attended
         self._report = Reporter(None)
         self._account, self._source, self._key, self._timeout_s = account, home.source, home.key, timeout_s
         self._home = home
@@ -139,7 +148,11 @@ class HomeRecovery:
         return app
 
     def _plan_restore(self, name: str) -> RestorePlan:
-        return plan_restore(self._session(name), self._source, None, self._key)
+        plan = plan_restore(self._session(name), self._source, None, self._key)
+        if plan.contest and not self._is_attended:
+            hint = f"choose with formation app restore {name} --from … --machine NAME, and then run this again"
+            raise ConflictError(plan.contest, hint=hint)
+        return plan
 
     def _plan_settings(self) -> Iterator[Setting]:
         # Of a file that several apps share, the latest release has the latest version.
@@ -152,6 +165,8 @@ class HomeRecovery:
             yield from (each for each in (role, *missing) if each and self._is_wanted(each.part, each.name))
 
     def _notes(self) -> Iterator[str]:
+        for name, app in self.apps.items():
+            yield from (f"{text}, in formation app restore {name} --from …" for text in (app.plan.rivals if app.plan else ()))
         for name in sorted(self._home.apps.keys() - self._recorded.keys() - self.apps.keys()):
             yield f"{name} was removed or given up since its recovery; formation app restore {name} --from … starts it"
         if not self.apps:

@@ -51,8 +51,10 @@ class AppRecovery(StrandedRecovery):
         """What is wrong with the backup of each app that was restored from its older copy instead."""
 
     def consequences(self) -> list[str]:
-        """Return what the owner must confirm about the host folders and permissions of the planned apps."""
-        questions = {app: (*plan.folders.questions, *_access_questions(plan)) for app, plan in self._plans.items()}
+        """Return what the owner must confirm about the backups, host folders and permissions of the planned apps."""
+        questions = {
+            app: (*plan.rivals, *plan.folders.questions, *_access_questions(plan)) for app, plan in self._plans.items()
+        }
         questions |= {app: access.questions for app, access in self._host_access.items()}
         return [f"{app}: {text}" for app, texts in questions.items() for text in texts]
 

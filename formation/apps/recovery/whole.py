@@ -29,6 +29,7 @@ class Recovery:
         timeout_s: float | None = None,
         dismisses: bool = True,
         may_grant_access: bool = True,
+        is_attended: bool = False,
     ) -> None:
         """Plan it.
 
@@ -36,10 +37,14 @@ class Recovery:
           saved: the backups at a location, for what the cluster lacks.
           dismisses: whether the lost machines also leave a cluster that has kept its quorum.
           may_grant_access: otherwise no file is written, and an app that needs new access to the host stays down.
+          is_attended: as for `HomeRecovery`.
         """
         self._account, self._timeout_s = account, timeout_s
         self._lost = lost = LostMachines(account, saved.apps if saved else {}, may_grant_access=may_grant_access)
-        self._home = home = HomeRecovery(account, saved, lost_apps=lost.uncopied_apps, timeout_s=timeout_s) if saved else None
+        home = None
+        if saved is not None:
+            home = HomeRecovery(account, saved, lost_apps=lost.uncopied_apps, timeout_s=timeout_s, is_attended=is_attended)
+        self._home = home
         self._from_target = set(home.apps if home else ())
         has_saved_role = home is not None and any(each.part is Part.INGRESS for each in home.settings)
         self._role = None if has_saved_role else missing_role(account, lost_role(account))

@@ -122,9 +122,9 @@ def restore_app(
     for finding in (*plan.notes, *plan.questions, *plan.saved_access.questions):
         cli.out.warn(finding)
     refusal = UsageError("this restore needs a confirmation; nothing was changed", hint="confirm it with --yes")
-    if not (yes or plan.questions or cli.is_interactive()):
+    if not (yes or plan.needs_yes or cli.is_interactive()):
         plan = plan.unconfirmed()
-    if (plan.questions or plan.saved_access.questions or (plan.has_rival and cli.is_interactive())) and not yes:
+    elif (plan.questions or plan.saved_access.questions) and not yes:
         if not is_confirmed(cli, "Restore it?", refusal=refusal):
             return 1
         plan = replace(plan, objection=None)

@@ -72,7 +72,7 @@ def recover_home(
         names = [row["name"] for row in backups_of(cli).targets.list() if row["location"]]
         source = from_ if from_ in names else access_of(cli, from_, credentials)
         saved = read_saved_home(cli.account, source, decryption_key(cli, key))
-    recovery = Recovery(cli.account, saved, timeout_s=timeout_s, dismisses=not keep_machines)
+    recovery = Recovery(cli.account, saved, timeout_s=timeout_s, dismisses=not keep_machines, is_attended=not yes)
     for line in recovery.describe():
         cli.out.remark(line)
     for warning in recovery.warnings:

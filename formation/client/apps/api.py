@@ -71,6 +71,8 @@ class Restoration(Deployment):
     damaged_files: tuple[DamagedFile, ...]
     waiting: tuple[str, ...]
     """The services that lack their image until the next `up`."""
+    warnings: tuple[str, ...] = ()
+    """What is doubtful about the backup, such as that another machine has made backups of the app too."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -594,7 +596,7 @@ class Apps:
         from formation.apps.backups.restore import Restore
         from formation.apps.recovery.app_settings import restore_with_settings
 
-        if plan.questions and not yes:
+        if plan.needs_yes and not yes:
             raise UsageError(f"{'; '.join(plan.questions)}; nothing was changed", hint="confirm it with yes=True")
         if plan.objection is not None:
             raise plan.objection
@@ -619,6 +621,7 @@ class Apps:
             volumes=tuple(plan.homes),
             damaged_files=tuple(restore.damaged_files),
             waiting=tuple(sorted(restore.plan.conversion.waiting)),
+            warnings=(*plan.notes, *plan.rivals),
         )
 
     def restore(
@@ -632,7 +635,10 @@ class Apps:
         **options: Any,
     ) -> Restoration:
         """Restore an app: `plan_restore` with these `options`, and then `apply_restore`."""
-        return self.apply_restore(self.plan_restore(name, **options), yes=yes, timeout_s=timeout_s, on_progress=on_progress)
+        plan, report = self.plan_restore(name, **options), Reporter(on_progress)
+        for text in (*plan.notes, *plan.rivals):
+            report("warning", "", text)
+        return self.apply_restore(plan, yes=yes, timeout_s=timeout_s, on_progress=on_progress)
 
     def clone(
         self,
@@ -655,7 +661,8 @@ class Apps:
           at, source, machine, key: choose a backup, as for `plan_restore`. By default, the clone has the present data.
           sealed: it reaches nothing outside itself, and changes no host folder.
           lifetime_s: it is removed with its data after this time; None: it is kept.
-          yes: let an unsealed clone change host folders, and trust a target that was added with another key.
+          yes: let an unsealed clone change host folders, trust a target that was added with another key, and take the newest
+            backup if two other machines make them.
 
         Raises:
           ConflictError: the name is taken, or there is no room.

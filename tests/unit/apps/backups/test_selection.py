@@ -45,7 +45,7 @@ def outcome(*backups, **options):
 
 def test_a_machine_gets_its_own_backup_unless_it_names_another():
     backups = backup(1), backup(2, machine="cellar"), backup(3), backup(4, machine="cellar")
-    assert (outcome(*backups), choose(*backups).has_rival) == ((3, "notes"), True)
+    assert (outcome(*backups), len(choose(*backups).rivals)) == ((3, "questions"), 1)
     assert outcome(*backups, machine="cellar") == outcome(*backups, until_ms=4 * HOUR_MS + 999) == (4, "notes")
     assert outcome(*backups, machine=backups[1][0].name.writer[:6]) == (4, "notes")
     with pytest.raises(NotFoundError, match="shed"):
@@ -57,8 +57,8 @@ def test_the_backup_of_one_of_two_concurrent_writers_replaces_no_data():
     successive = backup(1), backup(2, machine="cellar")
     for backups, is_refused in ((successive, False), ((*successive, backup(3)), True)):
         choice = choose(*backups, here="shed")
-        assert outcome(*backups, here="shed") == (len(backups), "notes")
-        assert (choice.has_rival, bool(choice.losses)) == (True, is_refused)
+        assert outcome(*backups, here="shed") == (len(backups), "questions")
+        assert (choice.rivals, bool(choice.losses), bool(choice.contest)) == (choice.questions, is_refused, is_refused)
 
 
 def test_the_empty_app_of_a_new_machine_does_not_hide_the_old_data():
@@ -68,7 +68,7 @@ def test_the_empty_app_of_a_new_machine_does_not_hide_the_old_data():
 def test_a_spare_that_has_rehearsed_a_restore_casts_no_doubt_on_a_young_machines_own_backup():
     own = backup(1, 0, volume_id="vol-a"), backup(1.01, 0, volume_id="vol-a")
     choice = choose(*own, backup(1.02, machine="cellar", volume_id="vol-b"))
-    assert (choice.found.backup.node_name, choice.losses, choice.has_rival) == ("attic", [], True)
+    assert (choice.found.backup.node_name, choice.losses, bool(choice.rivals)) == ("attic", [], True)
 
 
 @pytest.mark.parametrize("mib", [None, 1])
@@ -140,4 +140,4 @@ def test_a_machine_that_is_cut_off_gives_way_only_to_another_of_the_cluster(cut_
         is_cut_off=lambda found: found.until_ms / HOUR_MS in cut_off,
         now_ms=1000 * HOUR_MS,
     ).choose()
-    assert (choice.found.until_ms / HOUR_MS, choice.is_own, choice.has_rival) == (hour, True, hour == 2)
+    assert (choice.found.until_ms / HOUR_MS, choice.is_own, bool(choice.rivals)) == (hour, True, hour == 2)
