@@ -97,4 +97,5 @@ def test_a_second_user_acts_with_their_own_rights_and_sees_nothing_of_the_first(
             log = f"/v1/vms/{hers.get('/v1/vms').json()[0]['vm_id']}/logs"
             assert (hers.get(log).status_code, his.get(log).status_code) == (200, 403)
             assert hers.get("/settings").json() == {"targets": [], "destinations": []}
+            assert "Its data stays in" in finish(hers, kind="remove", app="notes", deletes_data=True)["result"]["text"]
             assert finish(hers, kind="remove", app="notes", deletes_data=True)["result"] == {"text": "notes is removed."}

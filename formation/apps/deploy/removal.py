@@ -25,6 +25,7 @@ from formation.apps.updates.rejections import forget_rejections
 from formation.core.errors import UsageError
 from formation.core.event.apps import AppRemoved
 from formation.core.model.workload.workflow import change_name
+from formation.core.own_names import own_volume
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,11 +43,22 @@ class Removal:
     """The volumes of bind mounts, which stay as they do in Docker, with their paths if those are known."""
     observed: Observed = field(repr=False)
 
+    def describe_losses(self, *, with_volumes: bool = True) -> list[str]:
+        """Name the data that it deletes."""
+        volumes = self.deleted_volumes if with_volumes else ()
+        return [
+            *(f"volume {own_volume(name, self.observed.origins)}" for name in volumes),
+            *(describe_loss(loss, self.observed) for loss in self.losses),
+        ]
 
-def prepare_removal(session: AppSession, *, volumes: bool, named: Collection[str] = (), is_whole: bool = True) -> Removal:
+
+def prepare_removal(
+    session: AppSession, *, volumes: bool, bind_mounts: bool = False, named: Collection[str] = (), is_whole: bool = True
+) -> Removal:
     """Find out what `remove` would do. Nothing is changed.
 
     Args:
+      bind_mounts: `volumes` also deletes those of bind mounts.
       named: the named volumes of the app's files, which a release of version 0.2.0 does not tell from those of bind mounts.
       is_whole: false if the result is to be narrowed to some services.
     """
@@ -57,6 +69,8 @@ def prepare_removal(session: AppSession, *, volumes: bool, named: Collection[str
     volumes = volumes or clone is not None
     deleted = deletable_volumes(observed, list_apps(session.api, session.owner)) if volumes else []
     paths = {name: path for name, path in path_volumes(observed, named=named).items() if name in observed.volumes}
+    if bind_mounts:
+        paths = {name: path for name, path in paths.items() if name not in deleted}
     deleted = [name for name in deleted if name not in paths]
     return Removal(
         name=session.name,
@@ -76,7 +90,7 @@ def remove(
 ) -> Removal:
     """Take an app down. Repeating an interrupted removal completes it."""
     if removal.losses and not yes:
-        losses = ", ".join(describe_loss(loss, removal.observed) for loss in removal.losses)
+        losses = ", ".join(removal.describe_losses(with_volumes=False))
         raise UsageError(f"this would delete {losses}; nothing was changed", hint="confirm it with yes=True")
     report = Reporter(on_progress)
     await_update(session, report)

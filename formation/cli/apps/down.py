@@ -16,7 +16,7 @@ from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.core.app import is_clone
 from formation.core.errors import UsageError
-from formation.core.own_names import own_name, own_volume, own_volumes
+from formation.core.own_names import own_name, own_volumes
 
 if TYPE_CHECKING:
     from formation.apps.deploy.removal import Removal
@@ -87,19 +87,12 @@ def remove_app(
 def is_removal_confirmed(cli: Cli, removal: Removal, directory: Path | None, *, asks_about_volumes: bool = True) -> bool:
     """Ask if a removal deletes data, or may concern another project than that of `directory`."""
     from formation.apps.deploy.data.renaming import origin_of
-    from formation.apps.planning.origins import describe_loss
     from formation.apps.planning.targets import is_from_elsewhere
 
-    app, volumes = (
-        removal.name,
-        [f"volume {own_volume(volume, removal.observed.origins)}" for volume in removal.deleted_volumes],
-    )
-    is_doubtful = bool(removal.vms or volumes) and is_from_elsewhere(removal.observed, origin_of(directory))
+    app = removal.name
+    is_doubtful = bool(removal.vms or removal.deleted_volumes) and is_from_elsewhere(removal.observed, origin_of(directory))
     asks_about_volumes &= not (removal.observed.app and is_clone(removal.observed.app))
-    lost = [
-        *(volumes if asks_about_volumes or is_doubtful else ()),
-        *(describe_loss(loss, removal.observed) for loss in removal.losses),
-    ]
+    lost = removal.describe_losses(with_volumes=asks_about_volumes or is_doubtful)
     doubts = []
     if is_doubtful:
         doubts.append(f"the app {app} was deployed from another directory or machine, and may be another project")

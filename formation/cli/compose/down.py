@@ -18,7 +18,7 @@ from formation.cli.framework.command import Yes
 from formation.cli.framework.confirm import is_confirmed
 from formation.client.vms.condition import service_of
 from formation.core.errors import NotFoundError, UsageError
-from formation.core.own_names import own_name, own_volume
+from formation.core.own_names import own_name
 
 if TYPE_CHECKING:
     from formation.apps.deploy.removal import Removal
@@ -151,12 +151,6 @@ def _stop_before_removal(project: Project, services: set[str], timeout_s: int | 
 
 
 def _preview(project: Project, removal: Removal) -> int:
-    from formation.apps.planning.origins import describe_loss
-
-    parts = [
-        *map(own_name, removal.vms),
-        *(f"volume {own_volume(name, removal.observed.origins)}" for name in removal.deleted_volumes),
-        *(describe_loss(loss, removal.observed) for loss in removal.losses),
-    ]
+    parts = [*map(own_name, removal.vms), *removal.describe_losses()]
     project.cli.out.remark(f"This would delete {', '.join(parts)}." if parts else "There is nothing to remove.")
     return 0

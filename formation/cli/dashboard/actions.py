@@ -10,12 +10,10 @@ from formation.api.dashboard import Action, Beginning, Link, Result
 from formation.apps.backups.listing import ListedBackup
 from formation.apps.clones.record import describe_expiry
 from formation.apps.deploy.proposal import AppPlan
-from formation.apps.deploy.removal import Removal, prepare_removal, remove
+from formation.apps.deploy.removal import prepare_removal, remove
 from formation.apps.engine.progress import AppProgress
 from formation.apps.engine.records import get_workflow
 from formation.apps.engine.session import AppSession
-from formation.apps.planning.origins import describe_loss
-from formation.apps.planning.targets import deletable_volumes
 from formation.apps.project.storage import present_project
 from formation.apps.updates.control import OTHER_DATA
 from formation.apps.updates.status import UpdateStatus
@@ -261,34 +259,23 @@ class Actions:
         return {"text": text, "urls": _links(done), "app": name}
 
     def _remove(self) -> Result:
-        session, name = self._session(), self._name
-        removal = prepare_removal(session, volumes=self._action.get("deletes_data", False))
-        if self._action.get("deletes_data"):
-            removal = _with_all_volumes(removal, deletable_volumes(removal.observed, self._apps.list()))
-        deleted, kept = (
-            own_volumes(each, removal.observed.origins) for each in (removal.deleted_volumes, removal.kept_volumes)
-        )
-        lost = [
-            *([deleted] if removal.deleted_volumes else ()),
-            *(describe_loss(each, removal.observed) for each in removal.losses),
-        ]
-        stays = f" Its data stays in {kept}." if removal.kept_volumes else ""
+        session, name, deletes_data = self._session(), self._name, self._action.get("deletes_data", False)
+        removal = prepare_removal(session, volumes=deletes_data)
+        question, plan = f"Remove {name}?", ["Its files, its host folders and its backups at targets stay."]
         if is_clone(self._apps.get(name)):
-            title, plan = f"Remove the clone {name}?", []
-        else:
-            title, plan = f"Remove {name}?{stays}", ["Its files, its host folders and its backups at targets stay."]
-        cautions = [f"this deletes {', '.join(lost)} with all data"] if lost else []
-        self._channel.confirm(title, verb="Remove", plan=plan, cautions=cautions)
+            question, plan = f"Remove the clone {name}?", []
+        elif deletes_data and removal.paths and not (removal.vms or removal.deleted_volumes):
+            # `down --volumes` has nothing left to delete, and a browser has no `volume remove`.
+            removal = prepare_removal(session, volumes=True, bind_mounts=True)
+            question = f"Delete the bind-mounted data of {name}? Even down --volumes keeps that, as in Docker."
+        kept = own_volumes(removal.kept_volumes, removal.observed.origins)
+        stays = f" Its data stays in {kept}." if removal.kept_volumes else ""
+        cautions = [f"this deletes {', '.join(lost)} with all data"] if (lost := removal.describe_losses()) else []
+        self._channel.confirm(question + stays, verb="Remove", plan=plan, cautions=cautions)
         self._begin()
         remove(session, removal, yes=True, timeout_s=None, on_progress=self._channel.report)
-        return {"text": f"{name} is removed.{stays}"}
-
-
-def _with_all_volumes(removal: Removal, deletable: Sequence[str]) -> Removal:
-    """`down --volumes` keeps those of bind mounts, as Docker does. A pasted app has all its data there."""
-    kept = tuple(name for name in removal.kept_volumes if name not in deletable)
-    paths = {name: path for name, path in removal.paths.items() if name in kept}
-    return replace(removal, deleted_volumes=tuple(deletable), kept_volumes=kept, paths=paths, forgets_history=not paths)
+        again = " To delete that too, press Delete its data again." if removal.paths and removal.deleted_volumes else ""
+        return {"text": f"{name} is removed.{stays}{again}"}
 
 
 def _last_update(status: UpdateStatus) -> str:
