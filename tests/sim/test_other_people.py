@@ -194,3 +194,23 @@ def test_a_forgotten_account_loses_its_rights_for_good(monkeypatch, is_owner):
         assert (status, "the only owner" in messages) == (6, True)
 
     play(story, monkeypatch)
+
+
+def test_a_forgotten_owners_app_keeps_its_permissions_where_it_runs(monkeypatch):
+    async def story(world, user):
+        cli, key = CommandLine(user._terminal, monkeypatch), (USER.account_id, APP)
+        await claim(world[1], USER)
+        assert await user.up()
+        await user._terminal.run(lambda cloud: (cloud.apps.allow(APP, "lan"), cloud.apps.deny(APP, "host")), 0)
+        await trio.sleep(10)
+        holder = world.node_ids.index(next(iter(world[0].state.view.vms())).placement.node_id)
+        for index in (holder, 1 - holder):
+            assert key in world[index].network.net.access.by_app
+            await claim(world[index], OTHER)
+            status, _, messages = await cli.run(f"node forget {USER.account_id} --yes", key=OTHER, at=index)
+            assert status == 0, messages
+        assert key not in world[1 - holder].network.net.access.by_app
+        access = world[holder].network.net.access
+        assert (list(access.by_app.get(key, ())), access.denied.get(key)) == (["lan"], ["host"])
+
+    play(story, monkeypatch)

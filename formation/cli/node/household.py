@@ -40,12 +40,12 @@ def forget_account(
 ) -> int:
     """Forget an owner or a local user.
 
-    Its VMs keep running, and its data stays. An owner's notification URLs, permissions, registry logins and home address are
-    deleted from this node. Whoever can still open the node's socket is remembered again at the next change.
+    Its VMs keep running with their permissions, and its data stays. An owner's notification URLs, registry logins, home address
+    and other permissions are deleted from this node. Whoever can still open its socket is remembered again at the next change.
     """
     account_id = find_account(cli, account)
     if not yes and any(row["account"] == account_id and row["is_owner"] for row in cli.client.fetch(LIST_HOUSEHOLD)):
-        loss = "its notification URLs, permissions, registry logins and home address"
+        loss = "its notification URLs, registry logins, home address and the permissions of its apps on other nodes"
         refusal = UsageError(f"{account} owns this node, which has {loss}", hint="to delete them here, pass --yes")
         if not is_confirmed(cli, f"{account} owns this node. Delete {loss} here?", refusal=refusal):
             return 1

@@ -12,7 +12,7 @@ nothing. A verified node stays trusted after a rotation of the account's key, fo
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -72,6 +72,8 @@ class OwnerSettings:
         """By connected member and account, the entries that the member has; None: the account does not own it."""
         self.on_change: Callable[[], None] = lambda: None
         """Called when the owners, or the settings that `put` stores, may have changed."""
+        self.before_disown: Callable[[str], Awaitable[None]] | None = None
+        """Gets an owner whose settings are about to be deleted here. If it raises, they stay."""
         self._retry_s: dict[str, float] = {}
         self._unreadable: UnreadableFileError | None = None
         try:
@@ -156,6 +158,8 @@ class OwnerSettings:
 
     async def disown(self, account: str) -> None:
         """End an account's ownership, and delete its settings here. Its other nodes keep theirs. Raises `HostError`."""
+        if account in self._owners and self.before_disown is not None:
+            await self.before_disown(account)
         async with self._lock:
             if account not in self._owners:
                 return

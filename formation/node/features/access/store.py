@@ -5,6 +5,7 @@ Rules:
 2. A device, the host's kernel, and anything for another account's app, is in `access.json`, and applies only here.
 3. Nothing in the replicated state grants access, so no release, role, delegation or workflow can.
 4. A grant ends when its app's record is removed.
+5. When an owner is forgotten, its apps on this node keep their grants, as another account's.
 """
 
 from __future__ import annotations
@@ -64,6 +65,7 @@ class AccessStore:
         except UnreadableFileError as exc:
             self._unreadable = exc
         owners.on_change, access.owner_nodes = self._refresh, owners.verified_peers
+        owners.before_disown = self._keep_here
         self._refresh()
 
     def problems(self) -> Iterator[Problem]:
@@ -119,6 +121,16 @@ class AccessStore:
                 await self._store_shared(key, Grant())
             if here.changed_ms < removed_ms:
                 await self._store_here(key, Grant())
+
+    async def _keep_here(self, owner: str) -> None:
+        """Apply rule 5."""
+        local = self._local
+        placed = (vm for vm in local.state.view.vms() if vm.placement and vm.placement.node_id == local.node_id)
+        async with self._lock:
+            for key in sorted({(vm.owner, vm.spec.app_name) for vm in placed if vm.owner == owner} & self._shared.keys()):
+                shared, here = self._grants(key)
+                kept = with_allowed(here, shared.allowed.keys() - here.allowed.keys(), user=None)
+                await self._store_here(key, replace(kept, denied=shared.denied))
 
     def _grants(self, key: _Key) -> tuple[Grant, Grant]:
         return self._shared.get(key, Grant()), self._here.get(key, Grant())
