@@ -122,6 +122,8 @@ class Beginning(TypedDict):
     before: str
     """Identifies the last change or update of that app before the action."""
     begun_ms: int
+    choices: NotRequired[dict[str, tuple[int, str]]]
+    """By id, the generation and the desired state of each of the app's VMs before a start, stop or restart."""
 
 
 class Reading(TypedDict):

@@ -201,13 +201,48 @@ def test_a_removal_asks_and_deletes_data_only_on_request(tmp_path, monkeypatch):
             Actions(cloud, channel, {"kind": kind, "app": "wiki", **more}).run()
             return len(cloud.apps.list()), len(cloud.volumes.list())
 
-        await project.edit(project.text(volumes=["./data:/files"]))
+        model = json.loads(project.text(volumes=["./data:/files", "cache:/cache"]))
+        await project.edit(json.dumps(model | {"volumes": {"cache": {}}}))
         _, volume_count = await project.do(lambda cloud: act(cloud, "stop"))
         assert await project.do(lambda cloud: act(cloud, "remove")) == (1, volume_count)
+        assert await project.do(lambda cloud: act(cloud, "remove", deletes_data=True)) == (1, 1)
         assert await project.do(lambda cloud: act(cloud, "remove", deletes_data=True)) == (0, 0)
-        assert [title.partition("?")[0] for title, _ in questions] == ["Stop wiki", "Remove wiki", "Remove wiki"]
+        titles = ["Stop wiki", "Remove wiki", "Remove wiki", "Delete the bind-mounted data of wiki"]
+        assert [title.partition("?")[0] for title, _ in questions] == titles
         assert "Its data stays in" in questions[1][0]
-        assert (questions[1][1], "./data" in questions[2][1][0]) == ([], True)
+        assert (questions[1][1], "./data" in questions[2][0], "./data" in questions[2][1][0]) == ([], True, False)
+        assert "./data" in questions[3][1][0]
+
+    with_project(story, tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize("kind", ["stop", "start", "restart"])
+def test_an_interrupted_action_is_repeated_unless_its_owner_has_chosen_otherwise(tmp_path, monkeypatch, kind):
+    async def story(project):
+        beginnings = []
+
+        def begin(beginning):
+            beginnings.append(beginning)
+            raise LostError
+
+        def is_running(cloud):
+            return all(vm.spec.desired == "running" for vm in cloud.apps._session("wiki").observe().members("db"))
+
+        def commands(cloud):
+            opposite = cloud.apps.start if kind == "stop" else cloud.apps.stop
+            opposite("wiki")
+            with pytest.raises(LostError):
+                Actions(cloud, SimpleNamespace(**vars(CONFIRMING) | {"begin": begin}), {"kind": kind, "app": "wiki"}).run()
+            # What the action itself has done is no later choice.
+            for _ in range(2):
+                resume(cloud, CONFIRMING, beginnings[0])
+                assert is_running(cloud) == (kind != "stop")
+            opposite("wiki")
+            with pytest.raises(UnavailableError, match="interrupted"):
+                resume(cloud, CONFIRMING, beginnings[0])
+            assert is_running(cloud) == (kind == "stop")
+
+        await project.do(commands)
 
     with_project(story, tmp_path, monkeypatch)
 

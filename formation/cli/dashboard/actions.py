@@ -25,12 +25,15 @@ from formation.client.apps.api import Deployment
 from formation.client.cloud import Cloud
 from formation.client.intents import now_ms
 from formation.compose.names import app_label
-from formation.core.app import is_clone
+from formation.core.app import is_auxiliary, is_clone
 from formation.core.errors import ConflictError, DeniedError, NotFoundError, UnavailableError
 from formation.core.model.workload.update_policy import UpdatePolicy
 from formation.core.model.workload.workflow import change_name
 from formation.core.own_names import own_volumes
+from formation.core.spec import Desired
 from formation.core.units import format_duration, format_size
+
+_DESIRED_BY_KIND = {"start": Desired.RUNNING, "restart": Desired.RUNNING, "stop": Desired.STOPPED}
 
 
 class Actions:
@@ -69,6 +72,13 @@ class Actions:
         place = find_place(record, present_project(self._session(), record))
         return place is not None and not self._apps.plan(place.load(place.confinement())).unconfirmed().has_changes
 
+    def is_overruled(self) -> bool:
+        """Whether someone has started a service since this stop began, or stopped one since this start or restart."""
+        if self._resumed is None or (desired := _DESIRED_BY_KIND.get(self._action["kind"])) is None:
+            return False
+        before = {vm_id: tuple(choice) for vm_id, choice in self._resumed.get("choices", {}).items()}
+        return any(choice[1] != desired.value and choice != before.get(vm_id) for vm_id, choice in self._choices().items())
+
     def _begin(self, subject: str = "", *, before: str | None = None) -> None:
         """Call this before the first change. By default, `before` is the id of the app's last workflow."""
         if self._resumed is not None:
@@ -79,7 +89,14 @@ class Actions:
             before = workflow.workflow_id if workflow else ""
         action = Action(kind=self._action["kind"], app=self._name, target=self._action.get("target", ""))
         action["service"] = self._action.get("service", "")
-        self._channel.begin(Beginning(action=action, subject=subject, before=before, begun_ms=now_ms()))
+        beginning = Beginning(action=action, subject=subject, before=before, begun_ms=now_ms())
+        if action["kind"] in _DESIRED_BY_KIND:
+            beginning["choices"] = self._choices()
+        self._channel.begin(beginning)
+
+    def _choices(self) -> dict[str, tuple[int, str]]:
+        members = (vm for vm in self._session().observe().members() if not (vm.is_one_off or is_auxiliary(vm.spec)))
+        return {vm.record.vm_id: (vm.spec.generation, vm.spec.desired.value) for vm in members}
 
     def _session(self) -> AppSession:
         return AppSession(self._cloud.api, lambda: self._cloud.signer, self._name)

@@ -1,6 +1,7 @@
 """Finds out how an action ends whose worker was lost with a restart of the node.
 
-A change that the nodes carry out has gone on, and is followed again. The other actions are safe to repeat.
+A change that the nodes carry out has gone on, and is followed again. The other actions are repeated, unless that would undo a
+later command.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ def resume(cloud: Cloud, channel: Channel, beginning: Beginning) -> Result:
     actions = Actions(cloud, channel, action, resumed=beginning)
     if action["kind"] in _WORKFLOW_KINDS:
         return _follow(cloud, channel, beginning, actions)
-    if action["kind"] in ("notify", "target") or abs(now_ms() - beginning["begun_ms"]) > REPETITION_MS_MAX:
+    is_late = abs(now_ms() - beginning["begun_ms"]) > REPETITION_MS_MAX
+    if action["kind"] in ("notify", "target") or is_late or actions.is_overruled():
         raise _interruption()
     return actions.run()
 
