@@ -31,7 +31,7 @@ from formation.apps.planning.reachability import unreachable_services
 from formation.apps.planning.steps import Plan, Target
 from formation.apps.project.collection import collect_project
 from formation.apps.project.storage import store_project
-from formation.apps.updates.control import prepare_policy
+from formation.apps.updates.control import prepared_policy
 from formation.apps.updates.rehearsal import Rehearsal
 from formation.client.trees.sealed_paths import seal_command
 from formation.client.vms.private import send_secrets
@@ -86,9 +86,8 @@ def apply_plan(
             project=project,
         )
         files = LocalFiles(target, ready.definition.directory if ready.definition else None)
-        if ready.updates is not None:
-            prepare_policy(session, report, ready.updates, target.services)
-        start_release(session, report, request, observed, files)
+        with prepared_policy(session, report, ready.updates, target.services):
+            start_release(session, report, request, observed, files)
     if is_release:
         return request.number, True
     assert observed.applied is not None

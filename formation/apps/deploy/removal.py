@@ -99,11 +99,10 @@ def remove(
     newer = [each for each in observed.releases if each.number > removal.observed.number]
     if newer and all(each.is_unattended for each in newer):
         removal = replace(removal, observed=observed)
-    if removal.forgets_history:
-        # The nodes finish a removal without this command, but their runner may not change the owner's secrets.
-        forget_logins(session)
     start_removal(session, report, removal_request(removal, timeout_s), removal.observed)
     if removal.forgets_history:
+        # A node of version 0.4.0 does not do this itself.
+        forget_logins(session)
         forget_rejections(session)
         forget_move(session)
         forget_names(session, removal.observed)

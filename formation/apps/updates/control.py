@@ -7,8 +7,8 @@ came from a file.
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Literal
@@ -34,7 +34,7 @@ from formation.core.crypto.registry_login import ANONYMOUS, AppLogins, Credentia
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UsageError, error_from_code
 from formation.core.model.workload.clone import rehearsal_name
 from formation.core.model.workload.update_policy import UpdatePolicy, check_policy
-from formation.core.model.workload.workflow import Scope, Workflow, update_name
+from formation.core.model.workload.workflow import Scope, Workflow, change_name, update_name
 from formation.core.spec.mirrors import writes_outside
 from formation.core.workflows.journal import unpack
 from formation.releases import Capability
@@ -88,14 +88,46 @@ def plan_policy(session: AppSession, app: AppDefinition, states: Collection[str]
     return PolicyPlan("change", wanted, (*remarks, f"until now: {present.policy}"))
 
 
-def prepare_policy(session: AppSession, report: Reporter, plan: PolicyPlan, services: Sequence[ServiceRelease]) -> None:
-    """Apply a changed policy before the release of these services, which the nodes finish even if this command is killed."""
+@contextmanager
+def prepared_policy(
+    session: AppSession, report: Reporter, plan: PolicyPlan | None, services: Sequence[ServiceRelease]
+) -> Iterator[None]:
+    """Apply a changed policy before the release of these services, which the nodes finish even if this command is killed.
+
+    If the release in the block fails, the earlier policy comes back.
+    """
+    if plan is None or plan.action == "keep":
+        yield
+        return
+    earlier, number = request_of(find_workflow(session)), session.observe().number
     if plan.action == "remove":
         turn_off(session, report)
-    elif plan.action != "keep":
+    else:
         # This is no reason to withhold the release, and `apply_policy` reports it.
         with suppress(FormationError):
             _start(session, report, plan.request, coming=services)
+    try:
+        yield
+    except (FormationError, KeyboardInterrupt):
+        try:
+            _take_back(session, plan, earlier, after=number)
+        except FormationError as exc:
+            report("warning", "", f"its unattended updates may already follow its files: {exc.message}")
+        raise
+
+
+def _take_back(session: AppSession, plan: PolicyPlan, earlier: UpdateRequest | None, *, after: int) -> None:
+    """Restore the earlier policy, unless a later release is under way or applied, or a command has set another."""
+    change = get_workflow(session.api, session.owner, change_name(session.name))
+    applied = session.observe().applied
+    if (change is not None and change.is_active) or (applied is not None and applied.number > after):
+        return
+    if request_of(find_workflow(session)) != (None if plan.action == "remove" else plan.request):
+        return
+    if earlier is None:
+        turn_off(session, Reporter(None))
+    else:
+        _start(session, Reporter(None), earlier)
 
 
 def apply_policy(session: AppSession, report: Reporter, plan: PolicyPlan) -> None:

@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import msgspec
+import structlog
 
 from formation.core.crypto.registry_login import ANONYMOUS, AppLogins, Credentials, RegistryLogin, parse_login
+from formation.core.errors import FormationError
+from formation.core.event.apps import AppRemoved
 from formation.core.ids import check_label
 from formation.node.owner.entries import Kind
 from formation.node.owner.settings import OwnerSettings
+from formation.state.service import ChangeFilter, Gap, Level, StateService
+
+log = structlog.get_logger(__name__)
 
 _KIND = Kind.LOGIN
+_REMOVALS = ChangeFilter(records=frozenset({AppRemoved.record}), levels=frozenset({Level.FINAL}))
 
 
 async def store_logins(owners: OwnerSettings, account: str, wanted: AppLogins) -> None:
@@ -22,6 +29,19 @@ async def store_logins(owners: OwnerSettings, account: str, wanted: AppLogins) -
         value = msgspec.json.encode(RegistryLogin(repository.partition("/")[0], credentials))
         if credentials != ANONYMOUS and value != stored.get(prefix + repository):
             await owners.put(account, _KIND, prefix + repository, value)
+
+
+async def forget_logins_of_removed_apps(owners: OwnerSettings, state: StateService) -> None:
+    """Run until cancelled. It starts with the oldest known change, for a removal just before a restart."""
+    async for change in state.changes(since=0, wanted=_REMOVALS):
+        if isinstance(change, Gap) or not isinstance(change.event, AppRemoved) or change.void:
+            continue
+        # Any other node than the removal's author may be behind, and would delete the logins of the next app of that name.
+        if change.node_id == owners.node_id and state.view.app(change.account, change.event.name) is None:
+            try:
+                await store_logins(owners, change.account, AppLogins(change.event.name, {}))
+            except FormationError as exc:
+                log.warning("app.logins_not_forgotten", app=change.event.name, error=exc.message, hint=exc.hint)
 
 
 def stored_logins(owners: OwnerSettings, account: str, app: str) -> dict[str, Credentials]:

@@ -10,7 +10,7 @@ from formation.core.model.saved_settings import SavedDestination, SavedSettings
 from formation.node.feature import Feature
 from formation.node.features.notifications.api import OwnerApi
 from formation.node.features.notifications.notifier import Notifier
-from formation.node.owner.logins import stored_logins
+from formation.node.owner.logins import forget_logins_of_removed_apps, stored_logins
 from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.local import LocalNode
 from formation.supervision import Task
@@ -20,7 +20,11 @@ def notifications_feature(local: LocalNode, owners: OwnerSettings, notifier: Not
     """Declare the feature."""
     return Feature(
         name="notifications",
-        tasks=[Task("owner settings", owners.run), Task("notifications", notifier.run)],
+        tasks=[
+            Task("owner settings", owners.run),
+            Task("logins of removed apps", partial(forget_logins_of_removed_apps, owners, local.state)),
+            Task("notifications", notifier.run),
+        ],
         routes=OwnerApi(local, owners, notifier).routes(),
         problems=[owners.problems, notifier.problems],
         settings=[partial(_add_settings, owners, notifier)],
