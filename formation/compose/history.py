@@ -36,6 +36,8 @@ class History:
     """The services that mount volumes of the file server."""
     former_vms: frozenset[str] = frozenset()
     """The services that have been root in VMs of their own, and may rely on that."""
+    unmarked_services: frozenset[str] = frozenset()
+    """The services that have been deployed without the sysctl that marks a VPN."""
     is_down: bool = False
     is_on_host: bool = False
     """Its app VM should run on the host's kernel."""

@@ -22,6 +22,7 @@ GOLDEN = {
     "out of memory: the kernel killed the process worker": Reason.WORKER_KILLED,
     "a post_start hook ended with status 1": Reason.HOOK_FAILED,
     "the service does not listen on its exposed port 80": Reason.NOT_LISTENING,
+    "no internet until its VPN's tunnel is up; see the VPN's log": Reason.BLOCKED,
     "the service is not healthy yet: status 1": Reason.STARTING,
     "the health check failed 3 times: status 1": Reason.UNHEALTHY,
     "the health check failed 3 times: status 1; restarting in 1.0s, for the 1st time": Reason.RESTARTING,

@@ -6,6 +6,7 @@ import posixpath
 import re
 from collections.abc import Sequence
 
+from formation.compose.history import History
 from formation.compose.load.model import Node
 from formation.compose.mapping.draft import Draft
 from formation.core.model.workload.container import MOUNT_COUNT_MAX
@@ -59,16 +60,29 @@ def map_modules(draft: Draft, *, older_nodes: Sequence[str]) -> None:
             draft.warn(draft.node, f"{path} is not created: in a VM of its own, the kernel's files have their usual paths")
 
 
+def mark_vpn(draft: Draft, history: History) -> None:
+    """Take a new service with the TUN device for a VPN. One that has run unmarked may be none, and others may rely on that."""
+    if "tun" in draft.kernel_files.values() and _is_undecided(draft) and draft.name not in history.unmarked_services:
+        draft.guest["sysctls"] = draft.guest["sysctls"] | {VPN_SYSCTL: "1"}
+
+
 def check_vpn(draft: Draft) -> None:
-    """Warn if a service is behind one that may be a VPN, but is not known as one. The LAN must have been mapped."""
-    owner = draft.namespaces.get("network_mode")
-    if owner is None or not owner.needs_modules or owner.lan is not None or needs_no_tunnel(owner.image_name):
-        return
-    may_change_network = any(_NETWORK_CAPABILITY.fullmatch(node.value) for node in owner.at("cap_add").elements)
-    is_known = is_known_vpn(owner.image_name, owner.guest.get("sysctls", {}), owner.kernel_files)
-    if (may_change_network or owner.node.value_at("privileged")) and not is_known:
+    """Warn if a service is behind one that may be a VPN, but is not known as one."""
+    if (owner := draft.namespaces.get("network_mode")) is not None and _is_undecided(owner):
         message = f"{owner.name} is not known as a VPN, so until its tunnel has worked once, the internet is reached without it"
-        draft.warn(draft.at("network_mode"), message, f"if it is a VPN, add `{VPN_SYSCTL}=1` to its sysctls")
+        draft.warn(draft.at("network_mode"), message, f"add `{VPN_SYSCTL}=1` to its sysctls if it is a VPN, or else `=0`")
+
+
+def _is_undecided(draft: Draft) -> bool:
+    """Whether a service could be a VPN, and nothing says whether it is one. The LAN must have been mapped."""
+    if not (draft.needs_modules and draft.grouping.is_container) or draft.lan is not None or draft.host.shares_network:
+        return False
+    sysctls = draft.guest["sysctls"]
+    if "network_mode" in draft.namespaces or VPN_SYSCTL in sysctls:
+        return False
+    may_change_network = any(_NETWORK_CAPABILITY.fullmatch(node.value) for node in draft.at("cap_add").elements)
+    is_known = needs_no_tunnel(draft.image_name) or is_known_vpn(draft.image_name, sysctls)
+    return bool(may_change_network or draft.node.value_at("privileged")) and not is_known
 
 
 def _request_lan(draft: Draft) -> None:

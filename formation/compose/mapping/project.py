@@ -23,7 +23,7 @@ from formation.compose.mapping.grouping.container import map_container
 from formation.compose.mapping.grouping.layout import Layout
 from formation.compose.mapping.grouping.references import dependencies_of, resolve_references, start_after
 from formation.compose.mapping.heap import check_heap
-from formation.compose.mapping.kernel import check_vpn, map_modules
+from formation.compose.mapping.kernel import check_vpn, map_modules, mark_vpn
 from formation.compose.mapping.key_check import EXTENSION, Findings, check_keys
 from formation.compose.mapping.network.addressing import map_addressing
 from formation.compose.mapping.network.lan_options import map_lan, requires_lan
@@ -101,6 +101,8 @@ def map_project(project: Project, history: History) -> AppDefinition:
             draft.error(draft.at("volumes"), message, "upgrade it; formation node list shows the versions")
     map_lan(list(drafts.values()), everyone.values())
     check_ports_of_app(list(drafts.values()))
+    for draft in drafts.values():
+        mark_vpn(draft, history)
     for draft in drafts.values():
         check_vpn(draft)
     graph = {name: dependencies_of(draft, drafts) for name, draft in drafts.items()}

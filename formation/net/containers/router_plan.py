@@ -300,7 +300,7 @@ def _is_guarded(each: Container) -> bool:
 
 def _is_vpn(each: Container) -> bool:
     spec = each.record.spec
-    return spec.guest is not None and is_known_vpn(spec.image_name, spec.guest.sysctls, options_of(spec).kernel_files)
+    return spec.guest is not None and is_known_vpn(spec.image_name, spec.guest.sysctls)
 
 
 def _is_server(each: Container) -> bool:

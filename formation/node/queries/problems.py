@@ -12,10 +12,12 @@ from formation.core.model.workload.reasons import (
     FOLDER_FAILED,
     Reason,
     parse_reason,
+    reports_block,
     reports_folder_fault,
     reports_kill_for_memory,
 )
 from formation.core.model.workload.runs import JobRun, RunOutcome, has_completed
+from formation.core.model.workload.vpn import VPN_SYSCTL
 from formation.core.own_names import own_name, with_noun
 from formation.core.spec import Desired, VmPhase, VmRecord
 from formation.core.units import format_duration, format_names
@@ -44,7 +46,8 @@ def vm_problems(
       copy_problem: the problem in its status, with the owner's names.
     """
     found = (_service(vm, phase, reason), _memory(vm, reason), _job(vm, now_ms), _failover(vm, node_name, now_ms))
-    for one in (*found, _folder(vm, reason), _copies(vm, copies, copy_problem or vm.status.copy.problem)):
+    copy = _copies(vm, copies, copy_problem or vm.status.copy.problem)
+    for one in (*found, _folder(vm, reason), _block(vm, reason), copy):
         if one is not None:
             yield replace(one, subject=vm.vm_id + one.subject, account=vm.owner, app=vm.spec.app_name, is_shared=True)
 
@@ -95,6 +98,18 @@ def _folder(vm: VmRecord, reason: str) -> Problem | None:
     fix = "repair what formation folder list shows" if FOLDER_FAILED in reason else "offer both folders as the same user"
     hint = f"on its node, {fix}; then run formation vm restart {vm.spec.runs_in or vm.spec.name}"
     return Problem(kind="folder", text=f"{own_name(vm.spec.name)}: {reason}", hint=hint)
+
+
+def _block(vm: VmRecord, reason: str) -> Problem | None:
+    """A sealed clone is meant to have no internet."""
+    if vm.spec.desired is not Desired.RUNNING or vm.spec.is_sealed or not reports_block(reason):
+        return None
+    hint = (
+        f"see the VPN's log in formation app logs {vm.spec.app_name}; if that service is no VPN, add {VPN_SYSCTL}=0 to its "
+        "sysctls, and run formation down and up"
+    )
+    text = f"{own_name(vm.spec.name)} has no internet, because its VPN has no tunnel"
+    return Problem(kind="vpn", text=text, hint=hint, is_expected=True)
 
 
 def _last_failure(vm: VmRecord) -> JobRun | None:

@@ -12,6 +12,8 @@
 /* Exists in a sealed clone. */
 #define SEALED RUNTIME "/formation/vm/overlay_shares"
 #define AGENT RUNTIME "/formation/agent"
+/* In `home`, why a VPN's guard keeps the service from the internet. The same word tells the agent that the file has changed. */
+#define BLOCKED_FILE "blocked"
 #define BUSYBOX RUNTIME "/base/bin/busybox"
 /* Where an app VM or a file server has its volumes, as in formation/core/model/workload/guest.py. */
 #define EXPORTS "/.formation-exports"

@@ -18,6 +18,7 @@ from formation.compose.history import History
 from formation.compose.mapping.grouping.container import with_former_rights
 from formation.compose.network_table import NetworkTable
 from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease, is_auxiliary, was_reverted
+from formation.core.model.workload.vpn import VPN_SYSCTL
 from formation.core.spec import VmSpec
 
 _DIGESTED = re.compile(r".*-[a-z2-7]{6}")
@@ -46,9 +47,14 @@ def history_of(observed: Observed) -> History:
         volumes=volumes,
         account_volumes=frozenset(observed.volumes),
         unrecorded_copies=frozenset(_unrecorded_copies(newest.values())),
+        unmarked_services=frozenset(name for name, each in newest.items() if not _is_marked_as_vpn(each.spec)),
         older_nodes=observed.nodes_without_sizing,
         networks=_network_table(observed),
     )
+
+
+def _is_marked_as_vpn(spec: VmSpec) -> bool:
+    return spec.guest is not None and spec.guest.sysctls.get(VPN_SYSCTL) == "1"
 
 
 def _unrecorded_copies(services: Iterable[ServiceRelease]) -> Iterator[tuple[str, str]]:

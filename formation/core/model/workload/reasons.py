@@ -37,6 +37,7 @@ FOLDER_FAILED = "cannot use the host folder at "
 FOLDERS_DIVIDED = "two of its host folders overlap without sharing locks, because different users have offered them"
 IN_VM = "it runs in a VM, because "
 NOT_ALLOWED_ON_HOST = "its node has not allowed it on the host"
+BLOCKED = "no internet until its VPN's tunnel is up"
 IN_MAINTENANCE = "in maintenance: the service is not running"
 
 
@@ -52,6 +53,8 @@ class Reason(Enum):
     """The guest ran out of memory, and killed a process other than the service's main one."""
     HOOK_FAILED = auto()
     NOT_LISTENING = auto()
+    BLOCKED = auto()
+    """The guest keeps the service from the internet, because its VPN has no tunnel."""
     STARTING = auto()
     """The health check has not passed yet, and has retries left."""
     UNHEALTHY = auto()
@@ -78,7 +81,8 @@ class Reason(Enum):
     @property
     def is_guest_report(self) -> bool:
         """Whether the guest has reported this, and will withdraw it."""
-        return self in (Reason.SERVICE_ENDED, Reason.CRASH_LOOP, Reason.WORKER_KILLED, Reason.HOOK_FAILED, Reason.NOT_LISTENING)
+        of_service = (Reason.SERVICE_ENDED, Reason.CRASH_LOOP, Reason.WORKER_KILLED, Reason.HOOK_FAILED, Reason.NOT_LISTENING)
+        return self in (*of_service, Reason.BLOCKED)
 
 
 _PREFIXES: dict[Reason, str | tuple[str, ...]] = {
@@ -87,6 +91,7 @@ _PREFIXES: dict[Reason, str | tuple[str, ...]] = {
     Reason.WORKER_KILLED: "out of memory: ",
     Reason.HOOK_FAILED: "a post_start hook ended",
     Reason.NOT_LISTENING: "the service does not listen ",
+    Reason.BLOCKED: BLOCKED,
     Reason.STARTING: NOT_HEALTHY_YET,
     Reason.UNHEALTHY: CHECK_FAILED,
     Reason.STALLED: STALLED,
@@ -144,6 +149,11 @@ def reports_kill_for_memory(text: str) -> bool:
 def reports_folder_fault(text: str) -> bool:
     """Whether any part of a status reason says that a running guest's host folders do not work as they should."""
     return FOLDER_FAILED in text or FOLDERS_DIVIDED in text
+
+
+def reports_block(text: str) -> bool:
+    """Whether any part of a status reason says that a service behind a VPN is kept from the internet."""
+    return BLOCKED in text
 
 
 def reports_displacement(text: str) -> bool:

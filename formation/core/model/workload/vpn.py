@@ -6,16 +6,15 @@ import re
 from collections.abc import Mapping
 
 VPN_SYSCTL = "net.ipv4.conf.all.src_valid_mark"
-"""wg-quick needs this to route the internet into a tunnel."""
+"""wg-quick needs this to route the internet into a tunnel. So 1 marks a VPN, and 0 a service that is none."""
 _VPN_IMAGE = re.compile(r"(vpn|wireguard|gluetun|nordlynx|surfshark)[^/]*$")
 # These change their network, and often get the TUN device, but are of use without a tunnel.
 _OTHER_IMAGE = re.compile(r"(tailscale|tsdproxy|zerotier|netbird|pihole|adguardhome)[^/]*$")
 
 
-def is_known_vpn(image_name: str, sysctls: Mapping[str, str], kernel_files: Mapping[str, str]) -> bool:
+def is_known_vpn(image_name: str, sysctls: Mapping[str, str]) -> bool:
     """Whether a service that may change its network is of no use without a tunnel."""
-    has_tun = "tun" in kernel_files.values() and not needs_no_tunnel(image_name)
-    return has_tun or _VPN_IMAGE.search(image_name) is not None or sysctls.get(VPN_SYSCTL) == "1"
+    return sysctls[VPN_SYSCTL] == "1" if VPN_SYSCTL in sysctls else _VPN_IMAGE.search(image_name) is not None
 
 
 def needs_no_tunnel(image_name: str) -> bool:

@@ -160,6 +160,8 @@ static void take_word(const char *line) {
         strcpy(exited, line);
         exited_after = log_settle();
         owes_exit = wants_log;
+    } else if (!strcmp(line, BLOCKED_FILE)) {
+        owes_problem = wants_log;
     } else if (starts_with(line, "problem ")) {
         /* A slow service may have opened its port. */
         request_backlog_scan();
@@ -200,6 +202,15 @@ static void make_frame(uint8_t kind, uint8_t index, const void *data, size_t siz
     frame[HEAD_SIZE + size] = FRAME_END;
     frame_size = HEAD_SIZE + size + 1;
     frame_sent = 0;
+}
+
+/* The supervisor's problem comes first, because the host classifies a report by its beginning. */
+static void make_problem_frame(void) {
+    char text[2 * WORD_SIZE_MAX], *block = read_file(in_home(BLOCKED_FILE), "", &(size_t){0});
+    bool has_both = block && *block && strcmp(problem, "problem ");
+    snprintf(text, sizeof text, "%s%s%.200s", problem, has_both ? "; " : "", block ? block : "");
+    free(block);
+    make_frame(WORD, 0, text, strlen(text));
 }
 
 static bool make_output(struct program *program, int *fd, uint8_t kind, uint32_t *left) {
@@ -258,7 +269,7 @@ static void compose(void) {
         return;
     } else if (owes_problem) {
         owes_problem = false;
-        make_frame(WORD, 0, problem, strlen(problem));
+        make_problem_frame();
     } else if (owes_state) {
         owes_state = false;
         make_frame(WORD, 0, is_ready ? "ready" : "starting", is_ready ? 5 : 8);

@@ -2,7 +2,10 @@
 
 import pytest
 
+from formation.compose.history import History
 from formation.compose.mapping.grouping.app_vm import APP_VM_BUILD, APP_VM_BUILD_WITH_MODULES
+from formation.core.model.workload.guest import GuestOptions
+from formation.core.model.workload.vpn import VPN_SYSCTL
 from tests.unit.compose.mapping.apps import errors, load, one, text_of
 
 SHARED, OWN = "x-formation: {vm: shared}", "x-formation: {vm: own}"
@@ -55,6 +58,7 @@ def test_a_fuse_mount_for_others_gets_a_warning(tmp_path):
         ("build: ., privileged: true", True),
         ("image: thrnz/pia, cap_add: [NET_ADMIN], sysctls: [net.ipv4.conf.all.src_valid_mark=1]", False),
         ("image: thrnz/pia, cap_add: [NET_ADMIN], devices: [/dev/net/tun]", False),
+        ("image: nebula, cap_add: [NET_ADMIN], sysctls: [net.ipv4.conf.all.src_valid_mark=0]", False),
         ("image: qmcgaw/gluetun:v3, cap_add: [NET_ADMIN]", False),
         ("image: tailscale/tailscale, cap_add: [NET_ADMIN]", False),
         ("image: nginx, cap_add: [SYS_ADMIN]", False),
@@ -64,3 +68,20 @@ def test_a_service_behind_an_unknown_vpn_gets_a_warning(tmp_path, keys, is_warne
     (tmp_path / "Dockerfile").write_text("FROM scratch")
     app = load(tmp_path, f"services: {{out: {{{keys}}}, web: {{image: app, network_mode: 'service:out'}}}}")
     assert any("service web: out is not known as a VPN" in each.message for each in app.warnings) == is_warned
+
+
+@pytest.mark.parametrize(
+    ("keys", "deployed", "mark"),
+    [
+        ("image: thrnz/pia", (), "1"),
+        ("image: nebula", ("out",), None),
+        (f"image: nebula, sysctls: [{VPN_SYSCTL}=0]", (), "0"),
+        ("image: tailscale/tailscale", (), None),
+    ],
+)
+def test_the_tun_device_marks_only_a_new_service_as_a_vpn(tmp_path, keys, deployed, mark):
+    out = f"{keys}, cap_add: [NET_ADMIN], devices: [/dev/net/tun]"
+    app = load(tmp_path, f"services: {{out: {{{out}}}, web: {{image: app, network_mode: 'service:out'}}}}")
+    app = app.with_history(History(unmarked_services=frozenset(deployed)))
+    assert app.services[0].fields.get("guest", GuestOptions()).sysctls.get(VPN_SYSCTL) == mark
+    assert ("not known as a VPN" in text_of(app.warnings)) == bool(deployed)

@@ -15,6 +15,7 @@ import pytest
 from formation.core.model.vm_networks import Aliases, Network, Port, Rule
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions
+from formation.core.model.workload.vpn import VPN_SYSCTL
 from formation.core.scaling import Scaling
 from formation.net.config.acl import Networks
 from formation.net.containers.namespaces import Membership, private_address
@@ -177,16 +178,11 @@ def vpn(image, *, sysctls=None, **options):
 
 
 @pytest.mark.parametrize(
-    ("image", "has_tun", "is_known"),
-    [
-        ("qmcgaw/gluetun", False, True),
-        ("someone/pia", True, True),
-        ("tailscale/tailscale", True, False),
-        ("pihole", False, False),
-    ],
+    ("image", "mark", "is_known"),
+    [("qmcgaw/gluetun", "", True), ("someone/pia", "1", True), ("someone/nebula", "", False), ("openvpn-ui", "0", False)],
 )
-def test_a_vpn_is_known_by_its_name_or_its_device(image, has_tun, is_known):
-    owner = vpn(image, kernel_files={"/dev/net/tun": "tun"} if has_tun else {})
+def test_a_vpn_is_known_by_its_name_or_its_mark_and_not_by_its_device(image, mark, is_known):
+    owner = vpn(image, sysctls={VPN_SYSCTL: mark} if mark else {}, kernel_files={"/dev/net/tun": "tun"})
     assert f"guarded 133{' vpn' * is_known}" in write_plan([owner], networks=Networks(), mesh=MESH).decode().splitlines()
 
 

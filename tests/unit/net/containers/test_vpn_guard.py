@@ -9,7 +9,7 @@ import pytest
 
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions
-from formation.core.model.workload.vpn import is_known_vpn
+from formation.core.model.workload.reasons import BLOCKED
 from formation.pack.base.agent_binary import compile_agent
 from formation.pack.base.guest_runtime import agent_sources
 from tests.unit.net.containers import test_router
@@ -69,6 +69,11 @@ def may_send(vm):
     return vm.run(*INSIDE, "bash", "-c", script) == b"sent\n"
 
 
+def reported_block(vm):
+    path = f"/run/formation/containers/{MEMBER.record.vm_id}/runtime/formation/blocked"
+    return vm.run("sh", "-c", f"sleep 0.2; ! test -e {path} || cat {path}").decode()
+
+
 def change(vm, script, *, opens):
     vm.run(*INSIDE, "sh", "-ec", script)
     deadline_s = time.monotonic() + PATIENCE_S
@@ -82,15 +87,12 @@ def test_a_vpn_whose_first_start_fails_lets_nothing_out(vm, keeper):
         time.sleep(SETTLED_S)
         assert not may_send(vm)
         assert b"no internet until" in vm.run("cat", f"/run/formation/containers/{MEMBER.record.vm_id}/runtime/formation/words")
+        assert reported_block(vm).startswith(BLOCKED)
         vm.run(*INSIDE, "sh", "-ec", f"{ADD_TUNNEL}; sleep 1")
         assert not may_send(vm)
         change(vm, "ip route add 128.0.0.0/1 dev wg0", opens=True)
+        assert not reported_block(vm)
         change(vm, "ip link set wg0 down", opens=False)
-
-
-@pytest.mark.parametrize(("image_name", "is_known"), [("own", True), ("tailscale/tailscale:stable", False)])
-def test_the_tun_device_marks_a_vpn(image_name, is_known):
-    assert is_known_vpn(image_name, {}, {"/dev/net/tun": "tun"}) == is_known
 
 
 def test_a_tunnel_to_one_network_leaves_the_internet_open_while_it_is_up(vm, keeper):

@@ -458,6 +458,25 @@ async def test_a_new_host_gets_the_log_that_was_not_acknowledged() -> None:
             assert host.agent.problem == "crash loop"
 
 
+async def test_a_vpns_block_is_reported_beside_the_supervisors_problem() -> None:
+    """The block may be older than the connection."""
+    with real_guest() as guest:
+        (guest.home / "blocked").write_text("no internet")
+        async with host_of(guest, wants_log=True) as host:
+
+            async def expect(problem: str) -> None:
+                with trio.fail_after(10):
+                    while host.agent.problem != problem:
+                        await host.agent.problem_changed.wait()
+
+            await expect("no internet")
+            guest.say("problem crash loop")
+            await expect("crash loop; no internet")
+            (guest.home / "blocked").unlink()
+            guest.say("blocked")
+            await expect("crash loop")
+
+
 async def test_shutdown_request_sends_sigterm_to_pid_1() -> None:
     with real_guest() as guest:
         async with host_of(guest) as host:

@@ -75,6 +75,15 @@ static bool has_option(const char *word) {
     return is_found;
 }
 
+/* The member's agent adds this file's text to the problem that it reports. The agent may not run yet, and reads it then. */
+static void report_block(const char *member, const char *why) {
+    const char *path = state_path(member, "runtime/formation/" BLOCKED_FILE);
+    unlink(path);
+    if (why) write_text(path, why);
+    const char *words = state_path(member, "runtime/formation/words");
+    if (!access(words, F_OK)) write_text(words, BLOCKED_FILE "\n");
+}
+
 static bool apply_state(const char *member, enum state state) {
     char record[PATH_SIZE_MAX], cgroup[PATH_SIZE_MAX];
     snprintf(record, sizeof record, UPPER_LAYERS "/%s/tunnelled", member);
@@ -86,6 +95,7 @@ static bool apply_state(const char *member, enum state state) {
         write_text(record, "");
     }
     bool is_changed = set_blocked(cgroup, why);
+    if (!is_settling(state)) report_block(member, why);
     if (is_changed && (needs_tunnel || is_known_vpn) && !is_settling(state)) {
         char *note = formatted("note %s\n", why ? why : "its VPN's tunnel is up");
         write_text(state_path(member, "runtime/formation/words"), note);

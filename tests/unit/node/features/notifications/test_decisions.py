@@ -9,6 +9,7 @@ from formation.core.clock import COUNTER_BITS
 from formation.core.codec import encode
 from formation.core.model.copies import CopyState
 from formation.core.model.workload.job import JobSpec
+from formation.core.model.workload.reasons import BLOCKED
 from formation.core.model.workload.runs import JobRun, JobStatus, RunOutcome
 from formation.core.spec import Placement, VmPhase, VmRecord, VmSpec, VmStatus
 from formation.net.ingress.settings import IngressSettings
@@ -54,6 +55,14 @@ def test_a_service_is_a_problem_only_when_it_fails():
     assert shown("running") == shown("booting") == shown("standby") == shown("stopped", exit_status=0) == []
     assert shown("failed") == shown("unknown") == shown("stopped", exit_status=1) == ["service"]
     assert shown("running", "crash loop: x") == shown("booting", "x; restarting in 4s, for the 3rd time") == ["service"]
+
+
+def test_a_service_that_waits_for_its_vpn_is_a_problem():
+    spec = VmSpec(name="db", image="", image_name="", vcpus=1, memory_mib=128, disk_gib=1)
+    status, copies = VmStatus(phase=VmPhase.RUNNING), SimpleNamespace(state=CopyState.OFF)
+    vm = VmRecord(vm_id="vm", owner="me", trace_id="", created_ms=0, spec=spec, placement=None, status=status)
+    for reason in (BLOCKED, f"the service does not listen on port 80; {BLOCKED}"):
+        assert [each.kind for each in vm_problems(vm, status.phase, reason, copies, node_name="n0", now_ms=0)] == ["vpn"]
 
 
 def test_a_new_lease_on_the_same_node_is_not_another_failover():
