@@ -7,7 +7,7 @@ of secrets, which it protects from garbage collection, and never a secret itself
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from enum import StrEnum
 from typing import Literal
 
@@ -196,6 +196,11 @@ def is_file_server(spec: VmSpec) -> bool:
 def is_auxiliary(spec: VmSpec) -> bool:
     """Whether a VM is an app VM or a file server, and is therefore in no Compose file."""
     return bool(spec.is_app_vm) or is_file_server(spec)
+
+
+def bind_mounts_of(services: Iterable[ServiceRelease]) -> list[BindMount]:
+    """Return the recorded bind mounts of these services in order."""
+    return [mount for service in services for mount in service.bind_mounts or ()]
 
 
 def volume_paths(spec: VmSpec) -> dict[str, str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from itertools import chain
 
-from formation.core.app import AppRelease, BindMount, ServiceRelease, volume_paths
+from formation.core.app import AppRelease, ServiceRelease, volume_paths
 from formation.core.model.restriction import permits
 from formation.core.model.workload.guest import CopiedMount, SharedMount
 from formation.core.spec import VmSpec
@@ -20,11 +20,6 @@ def services_of(releases: Iterable[AppRelease]) -> list[ServiceRelease]:
 def specs_of(services: Iterable[ServiceRelease]) -> list[VmSpec]:
     """Return the spec of each service."""
     return [service.spec for service in services]
-
-
-def bind_mounts_of(services: Iterable[ServiceRelease]) -> list[BindMount]:
-    """Return the recorded bind mounts of these services in order."""
-    return list(chain.from_iterable(service.bind_mounts or () for service in services))
 
 
 def route_keys_of(services: Iterable[ServiceRelease]) -> set[str]:

@@ -21,7 +21,7 @@ from formation.compose.app import load_app
 from formation.compose.definition import AppDefinition, Confinement
 from formation.compose.load.discovery import FILE_NAMES
 from formation.compose.load.model import ComposeError
-from formation.core.app import AppRecord, MountKind, release_in_use
+from formation.core.app import AppRecord, MountKind, bind_mounts_of, release_in_use
 from formation.core.files.atomic_write import disk_errors
 
 PROJECTS_NAME = "formation-apps"
@@ -158,7 +158,7 @@ def find_place(record: AppRecord, kept: KeptProject | None) -> ProjectPlace | No
 
 
 def _placeholders(record: AppRecord, directory: Path) -> frozenset[str]:
-    mounts = (mount for service in release_in_use(record.releases).services for mount in service.bind_mounts or ())
+    mounts = bind_mounts_of(release_in_use(record.releases).services)
     empty = (mount for mount in mounts if mount.kind is MountKind.DATA and not mount.is_sent)
     return frozenset(os.path.realpath(directory / mount.source) for mount in empty)
 

@@ -12,7 +12,7 @@ from pathlib import Path, PurePosixPath
 from msgspec.structs import replace
 
 from formation.client.trees.sealed_paths import guess_services, sealed_share
-from formation.core.app import AppRecord, BindMount, MountKind, ServiceRelease, release_in_use
+from formation.core.app import AppRecord, MountKind, bind_mounts_of, release_in_use
 from formation.core.errors import ConflictError
 from formation.core.event.apps import AppReleased
 from formation.core.share import folder_share_name
@@ -27,9 +27,9 @@ def with_known_paths(app: AppRecord, paths: Iterable[str]) -> AppRecord:
 
 def check_keeps_folders(app: AppRecord, event: AppReleased) -> None:
     """Raise `ConflictError` if an older client's release has an empty volume in place of a sealed host folder."""
-    mounts = _mounts_of(release_in_use(app.releases).services)
+    mounts = bind_mounts_of(release_in_use(app.releases).services)
     sealed = {sealed_share(each.source) for each in mounts if each.kind is MountKind.HOST}
-    for mount in _mounts_of(event.content.services) if sealed - {""} else ():
+    for mount in bind_mounts_of(event.content.services) if sealed - {""} else ():
         is_new = mount.kind is MountKind.DATA and not mount.is_sent and mount.volume not in app.volumes
         if is_new and folder_share_name(PurePosixPath(mount.source)) in sealed:
             raise ConflictError(
@@ -37,7 +37,3 @@ def check_keeps_folders(app: AppRecord, event: AppReleased) -> None:
                 hint="connect to the node that has the folder, set the mount to `host` in x-formation.mounts, "
                 f"or upgrade the client to {Capability.FOLDER_BACKUPS.since}",
             )
-
-
-def _mounts_of(services: Iterable[ServiceRelease]) -> list[BindMount]:
-    return [mount for service in services for mount in service.bind_mounts or ()]

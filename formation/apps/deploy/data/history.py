@@ -10,14 +10,14 @@ from pathlib import Path
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from formation.apps.planning.contents import bind_mounts_of, copied_mounts, named_volumes_of, networks_of, services_of, specs_of
+from formation.apps.planning.contents import copied_mounts, named_volumes_of, networks_of, services_of, specs_of
 from formation.apps.planning.observed import Observed, service_of
 from formation.compose import names
 from formation.compose.definition import AppDefinition, ServiceDefinition
 from formation.compose.history import History
 from formation.compose.mapping.grouping.container import with_former_rights
 from formation.compose.network_table import NetworkTable
-from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease, is_auxiliary, was_reverted
+from formation.core.app import AppRecord, AppRelease, Outcome, ServiceRelease, bind_mounts_of, is_auxiliary, was_reverted
 from formation.core.model.workload.vpn import VPN_SYSCTL
 from formation.core.spec import VmSpec
 

@@ -15,11 +15,10 @@ from pathlib import Path
 from msgspec import structs
 
 from formation.apps.deploy.data.renaming import origin_of
-from formation.apps.planning.contents import bind_mounts_of
 from formation.apps.planning.observed import Observed
 from formation.compose.definition import AppDefinition
 from formation.compose.mapping.host_paths import Content, content_of, resolved
-from formation.core.app import MountKind
+from formation.core.app import MountKind, bind_mounts_of
 from formation.core.crypto.keys import KeyPair
 
 # They share one value of the account with the project's names. A forgotten path is asked about again.

@@ -14,14 +14,14 @@ from formation.apps.deploy.data.history import has_run
 from formation.apps.engine.guest_trees import running_tree
 from formation.apps.engine.kept_edits import unapplied_edits
 from formation.apps.engine.session import AppSession
-from formation.apps.planning.contents import bind_mounts_of, copied_mounts, named_volumes_of, services_of, specs_of
+from formation.apps.planning.contents import copied_mounts, named_volumes_of, services_of, specs_of
 from formation.apps.planning.observed import Observed, has_failed
 from formation.apps.planning.steps import FetchData, Problem, SendData, Target
 from formation.client.trees.guest import GuestTree, Merge, Prefer
 from formation.client.trees.local import LocalTree, scan
 from formation.compose.definition import AppDefinition
 from formation.compose.mapping.host_paths import PLACEHOLDERS, Content, content_of, resolved
-from formation.core.app import BindMount, MountKind, Outcome, ServiceRelease
+from formation.core.app import BindMount, MountKind, Outcome, ServiceRelease, bind_mounts_of
 from formation.core.errors import ConflictError, UnavailableError, UsageError
 from formation.core.share import folder_share_name
 from formation.core.units import format_count, format_names, format_size
