@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import signal
 import threading
 from base64 import urlsafe_b64decode
@@ -429,7 +430,8 @@ def test_init_turns_mdns_on_for_a_new_node_only(run: _Run, home: Path, before: s
         config.write_text(before)
     assert run("init", "--config", "own.toml").status == 0
     assert load_file(config)["node.mdns"] == after
-    assert (before or "") in config.read_text()
+    without_copy = re.sub(r"(?m)^# Formation restores the versioned lines .*\nsince-[\w-]+ = \{\}\n", "", config.read_text())
+    assert without_copy.startswith(before or "")
     config.write_text("")
     assert run("init", "--config", "own.toml").status == 0
     assert config.read_text() == ""
