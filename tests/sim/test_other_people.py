@@ -214,3 +214,18 @@ def test_a_forgotten_owners_app_keeps_its_permissions_where_it_runs(monkeypatch)
         assert (list(access.by_app.get(key, ())), access.denied.get(key)) == (["lan"], ["host"])
 
     play(story, monkeypatch)
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="released clients find the volume by its path")
+def test_a_friends_node_cannot_read_the_path_of_a_bind_mounts_volume(tmp_path, monkeypatch):
+    found = []
+
+    async def story(world, user):
+        world.quiet.add("db")
+        service = DB | {"volumes": [f"{tmp_path}/{CANARY}:/data"], "x-formation": {"mounts": {"/data": "data"}}}
+        (user._directory / "compose.yaml").write_text(json.dumps({"name": APP, "services": {"db": service}}))
+        await user._terminal.run(lambda cloud: cloud.apps.up(user._directory, environ={}, yes=True), 0)
+        found.append(CANARY in repr(world[1].state.view.app(USER.account_id, APP)))
+
+    play(story, monkeypatch)
+    assert found == [False]

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from formation.client.backups.files import VerifiedFile
 from formation.client.vm_request import desire_of, request_like
 from formation.client.vms.updates import spec_of
-from formation.core.errors import ConflictError
+from formation.core.errors import ConflictError, UnavailableError
 from formation.core.event import SnapshotRemoved, SnapshotWished, VmFailoverSet, VmRecovered, VmRecoveredFromPoint, VolumeAdded
 from formation.core.event.volumes import VolumeAttached, VolumeCreated
 from formation.core.model.copies import PointRef
@@ -478,7 +478,16 @@ def test_an_older_client_sees_one_service_through_a_node_without_the_keys(monkey
     play(story, node_count=2)
 
 
-def test_a_failover_right_after_a_restore_keeps_the_restored_unnamed_volume():
+NOT_COPIED = pytest.mark.xfail(strict=True, raises=AssertionError, reason="the service would stay down until a point succeeds")
+
+
+@pytest.mark.parametrize("has_point", [True, pytest.param(False, marks=NOT_COPIED)])
+def test_a_failover_right_after_a_restore_keeps_the_restored_unnamed_volume(monkeypatch, has_point):
+    rows = []
+
+    async def fail(*_):
+        raise UnavailableError("no holder responds", hint="")
+
     async def story(shop):
         await shop.up(db=[])
         await shop.submit(VolumeAdded(volume=VolumeSpec(name="own", size_gib=1, path="/own")), DB)
@@ -488,14 +497,17 @@ def test_a_failover_right_after_a_restore_keeps_the_restored_unnamed_volume():
         await shop.back_up(DB)
         shop.write()
         await shop.do(lambda cloud: cloud.backups.take_point(cloud.vms.get(APP_VM).id))
+        if not has_point:
+            monkeypatch.setattr(Copier, "copy_now", fail)
         await shop.recover(DB, point="nightly")
         await shop.world.cut_power(1)
         await trio.sleep(60)
         await shop.recover(APP_VM, to="n0")
         await eventually(lambda: shop.world.processes("db"))
-        assert rows_of(shop.world, "db") == {1}
+        rows.append(rows_of(shop.world, "db"))
 
     play(story, node_count=2)
+    assert rows == [{1}]
 
 
 def test_the_restore_of_a_root_ends_with_a_point_before_its_service_starts(monkeypatch):

@@ -289,9 +289,17 @@ def test_a_release_cannot_transfer_a_service_without_its_root(client):
     play_with(client, story)
 
 
+NO_LAYOUT = pytest.mark.xfail(strict=True, raises=AssertionError, reason="such a client cannot express a larger app VM")
+
+
 @pytest.mark.parametrize("client", ["0.3.0"], indirect=True)
-def test_a_release_restores_an_app_with_many_volumes(client, tmp_path):
-    mounts, _ = CHANGES["many volumes"]
+@pytest.mark.parametrize(
+    ("shared", "must_keep_vm"),
+    [("", False), pytest.param("", True, marks=NO_LAYOUT), pytest.param(" a", False, marks=NO_LAYOUT)],
+)
+def test_a_release_restores_an_app_with_many_volumes(client, tmp_path, shared, must_keep_vm):
+    mounts, outcomes = dict(CHANGES["many volumes"][0]), []
+    mounts["web"] += shared
 
     async def story(world, do, old):
         write_file(world.folder / APP, mounts)
@@ -301,11 +309,17 @@ def test_a_release_restores_an_app_with_many_volumes(client, tmp_path):
         await do(lambda cloud: cloud.backups.targets.add("usb", str(tmp_path)))
         await do(lambda cloud: cloud.apps.backup(APP))
         for _ in ("in place", "after down"):
-            assert "has_changed=True" in (result := await old(f"apps.restore({APP!r}, source='usb', yes=True)")), result
+            result = await old(f"apps.restore({APP!r}, source='usb', yes=True)")
+            outcomes.append((result, await do(mounts_of)))
+            if "has_changed=True" not in result:
+                return
             assert 1 in test_app_backups.rows_of(world)
             await do(lambda cloud: cloud.apps.down(APP))
 
     play_with(client, story)
+    for result, containers in outcomes:
+        assert "has_changed=True" in result
+        assert containers or not must_keep_vm
 
 
 @pytest.mark.parametrize("client", ["0.3.0"], indirect=True)
