@@ -35,6 +35,8 @@ class NodePort(TypedDict):
     """Whether the service runs on this node."""
     problem: str
     """Why this node does not answer on it; empty if it does."""
+    needs_process: NotRequired[bool]
+    """Whether it closes while the node restarts."""
     local_name: str
     """The app's name on this node's LAN; empty if the node does not answer for it."""
     is_local_name_taken: bool

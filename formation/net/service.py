@@ -38,7 +38,7 @@ from formation.core.spec import PortMap
 from formation.net.access import AllowedAccess
 from formation.net.config.acl import Networks
 from formation.net.config.egress import EgressTarget, Rule
-from formation.net.config.port_rules import Guest, Publication
+from formation.net.config.port_rules import Guest, Publication, StandbyPort
 from formation.net.config.ports import DYNAMIC_PORT_COUNT, plan_ports
 from formation.net.dns.index import Names
 from formation.net.dns.scope import Scopes
@@ -132,6 +132,8 @@ class NetService:
         self.kernel_error: HostError | None = None
         """Why the kernel path failed on this node; None if it works, or the node does not have it."""
         self._on_tap: frozenset[str] = frozenset()
+        self.standby: frozenset[StandbyPort] = frozenset()
+        """The forwarded ports that the kernel would serve if this process ended now."""
         """The VMs whose ports take the kernel path."""
         self._guest_retry_at: dict[str, float] = {}
         self._recheck_at: dict[str, float] = {}
@@ -545,16 +547,17 @@ class NetService:
         try:
             guests = self._tap_guests(self._kernel)
             if (wanted := self._publication(await self._with_standby(guests, self._kernel))) is None:
-                self._on_tap = frozenset()
+                self._on_tap, self.standby = frozenset(), frozenset()
                 await self._kernel.remove()
             else:
                 await self._kernel.apply(wanted)
                 self._on_tap, self.kernel_error = frozenset(guests), None
+                self.standby = frozenset(port for guest in wanted.guests for port in guest.standby)
         except (HostError, OSError) as exc:
             error = exc if isinstance(exc, HostError) else HostError(str(exc), hint="check that /proc/sys/net is writable")
             if self.kernel_error is None:
                 log.warning("net.kernel_path_unavailable", reason=error.message, hint=error.hint)
-            self._on_tap, self.kernel_error = frozenset(), error
+            self._on_tap, self.standby, self.kernel_error = frozenset(), frozenset(), error
             self._kernel_retry_at = trio.current_time() + RETRY_S
             with contextlib.suppress(HostError, OSError):
                 await self._kernel.remove()

@@ -22,6 +22,7 @@ import typer
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
 from formation.cli.node import service_plan
+from formation.cli.node.closing_ports import warn_of_closing_ports
 from formation.cli.node.command import group
 from formation.core.errors import DeniedError, HostError, UsageError
 from formation.packaging.manager import (
@@ -45,6 +46,7 @@ DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would be done
 _WAIT_S = 60.0
 _POLL_S = 0.1
 _LOG_LINE_COUNT = 15
+_START = f"start {NODE_UNIT}, and wait for the node"
 # Drop-ins apply in the order of their names, and Ubuntu's is timeout.conf.
 _USER_STOP_FILE = "user@{}.service.d/wait-for-formation.conf"
 
@@ -77,7 +79,10 @@ def install(cli: Cli, dry_run: DryRun = False) -> int:
     manager = Manager(os.geteuid())
     other_pid = service_plan.node_to_replace(cli, manager)
     files = service_plan.wanted_files(cli, manager, other_pid)
-    _perform(cli, _install_steps(manager, files, other_pid), is_dry_run=dry_run)
+    steps = _install_steps(manager, files, other_pid)
+    if any(description == _START for description, _ in steps):
+        warn_of_closing_ports(cli)
+    _perform(cli, steps, is_dry_run=dry_run)
     if dry_run:
         for name in (*UNITS, MOUNTS_FILES[0]):
             if files[name]:
@@ -147,7 +152,7 @@ def _install_steps(manager: Manager, files: Mapping[str, str | None], other_pid:
     if other_pid is not None:
         steps.append((f"stop the running node (pid {other_pid}); its VMs keep running", partial(_stop, other_pid)))
     if lingering or writing or other_pid is not None or manager.show(NODE_UNIT, "ActiveState") != "active":
-        steps.append((f"start {NODE_UNIT}, and wait for the node", partial(_start, manager)))
+        steps.append((_START, partial(_start, manager)))
     return steps
 
 

@@ -350,7 +350,19 @@ class RoutedPorts:
         is_open = (is_here and port.is_leased) or is_forwarded
         failed = NODE_STARTING if listeners is None else listeners.problems.get(port.key, OPENING)
         problem = "" if is_open else self._why_not_wanted(port, reserved) or failed
-        return PortStatus(port=port, is_here=is_here, is_live=any(map(self.names.is_live, machines)), problem=problem)
+        return PortStatus(
+            port=port,
+            is_here=is_here,
+            is_live=any(map(self.names.is_live, machines)),
+            problem=problem,
+            needs_process=is_forwarded and not self._has_standby(port),
+        )
+
+    def _has_standby(self, port: AppPort) -> bool:
+        """The kernel serves UDP only to private addresses, which are unlikely to be the clients of a public one."""
+        address = port.address or self.net.listening.bound
+        found = (each for each in self.net.standby if (str(each.address), each.port) == (address, port.port))
+        return any(port.key[0] == "tcp" or not each.address.is_global for each in found)
 
     def _target_without_visitor(self, caller: NodeId, wanted: RoutedPort) -> GuestAddress | None:
         is_allowed = self._is_owners(caller, wanted) and self._is_routed(wanted)

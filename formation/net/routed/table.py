@@ -68,6 +68,8 @@ class PortStatus:
     """One of the service's VMs serves."""
     problem: str
     """Why this node does not answer on it; empty if it does."""
+    needs_process: bool = False
+    """It is open, but would be closed while the node's process is down."""
 
 
 def app_ports(

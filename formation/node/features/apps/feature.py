@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from formation.core.own_names import own_name
 from formation.core.spec.containers import why_needs_vm, without_containers
 from formation.net.dns.zone import Zone
 from formation.net.ingress.service import IngressService
@@ -67,7 +68,7 @@ def apps_feature(
         ],
         problems=[closed_ports.problems],
         probes=[partial(network_checks, local, ingress, tests)],
-        checks=[partial(_visitors, local, zone, survey), partial(_file_servers, local)],
+        checks=[partial(_visitors, local, zone, survey), partial(_file_servers, local), partial(_restart, routed)],
     )
 
 
@@ -79,6 +80,15 @@ def _visitors(local: LocalNode, zone: Zone, survey: Survey) -> Findings:
         name_of=local.node_name,
     )
     return {} if finding is None else {"visitors": finding}
+
+
+def _restart(routed: RoutedPorts) -> Findings:
+    """A port of another node's service stays open on that node, unless it has an address."""
+    ports = (each.port for each in routed.statuses() if each.needs_process and (each.is_here or each.port.address))
+    if not (names := sorted({f"{each.port.host_port}/{each.port.transport} of {own_name(each.app)}" for each in ports})):
+        return {}
+    text = f"these ports close while this node restarts, as for an upgrade: {some_names(names)}"
+    return {"ports at a restart": Finding(Mark.NOTE, text, fix="restart the node when nobody needs them")}
 
 
 def _file_servers(local: LocalNode) -> Findings:

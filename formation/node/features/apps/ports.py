@@ -68,6 +68,7 @@ class PortsApi:
             bound_address=port.address,
             is_here=status.is_here,
             problem=status.problem,
+            needs_process=status.needs_process,
             local_name=name if names is not None and names.is_offered(name) else "",
             is_local_name_taken=names is not None and names.is_taken(name),
         )

@@ -2,11 +2,13 @@
 
 import socket
 from contextlib import asynccontextmanager
+from itertools import chain
 
 import pytest
 import trio
 
 from formation.api.node import for_people
+from formation.cli.node.closing_ports import closing_ports
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.host.relayed_ports import RelayedPorts
@@ -88,3 +90,31 @@ async def test_a_port_that_a_program_of_the_host_has_is_a_problem_and_closed_to_
             await trio.sleep(FREE_S_MIN)
             assert await shown(shop) == []
             assert shop[0].network.routed.home_ports == {USER.account_id: {HomePort(PORT, hosts[0])}}
+
+
+async def test_the_owner_is_told_which_ports_a_restart_closes(tmp_path, hosts):  # noqa: F811
+    async with published_on(tmp_path, hosts, hosts[0]) as shop:
+
+        async def told():
+            ports = (await shop.client(0).get("/v1/net/ports")).json()["ports"]
+            (feature,) = (each for each in shop[0].features if each.name == "apps")
+            return closing_ports(ports), [each.text for each in feature.checks[-1]().values()], ports
+
+        assert await shown(shop) == []
+        names, (note,), (port,) = await told()
+        assert (names, names[0] in note) == ([f"{PORT}/tcp of shop"], True)
+        del port["needs_process"]
+        assert closing_ports([port]) == names
+        routed = shop[0].network.routed
+        routed.net.standby = frozenset(chain.from_iterable(routed.standby_ports().values()))
+        assert (await told())[:2] == ([], [])
+
+
+@pytest.mark.xfail(
+    strict=True, raises=pytest.RaisesGroup(ConnectionRefusedError), reason="only the kernel path outlives the process"
+)
+async def test_a_port_with_an_address_stays_open_while_a_rootless_node_is_down(tmp_path, hosts):  # noqa: F811
+    async with published_on(tmp_path, hosts, hosts[0]) as shop:
+        assert await shown(shop) == []
+        assert shop[0].network.routed.home_ports
+    socket.create_connection((hosts[0], PORT)).close()
