@@ -15,6 +15,7 @@ from formation.compose.app import load_app
 from formation.compose.load.model import ComposeError
 from formation.compose.names import path_volume_name
 from formation.core.app import NOT_REVERTED
+from formation.core.model.workload.vpn import VPN_SYSCTL
 from formation.core.spec.mounts import lacks_bound_mounts
 from tests.unit.apps.deploy.data.project import Project
 
@@ -197,3 +198,16 @@ def test_a_spec_that_an_older_client_has_stripped_is_recognised(tmp_path):
     spec = project.spec("web")
     assert not lacks_bound_mounts(spec)
     assert lacks_bound_mounts(replace(spec, guest=replace(spec.guest, bound=UNSET)))
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_a_service_with_the_tun_device_stays_a_vpn_or_none(tmp_path, is_new):
+    project = Project(tmp_path, out=[])
+    project.extension = {"vm": "shared"}
+    if not is_new:
+        project.up()
+    project.settings["out"] = {"cap_add": ["NET_ADMIN"], "devices": ["/dev/net/tun"]}
+    for _ in range(2):
+        project.up()
+        (out,) = (each.spec for each in project.world.observed.applied.services if each.name == "out")
+        assert (VPN_SYSCTL in out.guest.sysctls) == is_new
