@@ -1,6 +1,7 @@
 """A target is not sent a volume's data again when the volume gets another VM or node."""
 
 import json
+import shutil
 
 import pytest
 import trio
@@ -10,7 +11,7 @@ from formation.backup.index import decrypt_root
 from formation.backup.keyring import open_keyring
 from formation.backup.target.pack import decode_pack, parse_pack_name
 from formation.backup.target.record import Envelope
-from formation.backup.target.repository import list_backups, read_record
+from formation.backup.target.repository import OTHER_WRITER_NOTE, list_backups, read_record
 from formation.backup.target.storage import Directory
 from formation.core.event import VmFailoverSet
 from formation.core.spec import FailoverPolicy, WhenCutOff
@@ -188,3 +189,48 @@ def test_a_node_deletes_the_keys_of_a_volume_that_has_left(tmp_path, monkeypatch
 
     monkeypatch.setattr(volume_keys, "KEEP_UNUSED_S", 60)
     play(story, node_count=2)
+
+
+@pytest.mark.parametrize("old_files", ["stay", pytest.param("are damaged", marks=deep), pytest.param("are gone", marks=deep)])
+def test_a_new_machine_continues_the_backup_that_it_has_restored(tmp_path, old_files):
+    first, worlds = {}, []
+
+    def pages(volumes):
+        return {name: page for name, (_, page) in volumes.items()}
+
+    async def old(shop):
+        await shop.up()
+        shop.write()
+        # The first node of each cluster has the same key.
+        await shop.do(lambda cloud: cloud.backups.targets.add("usb", str(tmp_path)), 1)
+        await shop.back_up_app()
+        first.update(newest_volumes(tmp_path))
+        worlds.append(shop.world)
+
+    async def new(shop):
+        shop.world.continue_rows_of(worlds[0])
+        # Each cluster's clock starts at the same time.
+        await trio.sleep(60)
+        await shop.restore_app(source=str(tmp_path))
+        (folder,) = tmp_path.glob("packs/*")
+        for path in folder.glob("*/*"):
+            if old_files == "are damaged":
+                path.write_bytes(path.read_bytes()[:-1])
+            elif old_files == "are gone":
+                path.unlink()
+        added = await shop.do(lambda cloud: cloud.backups.targets.add("usb", str(tmp_path)))
+        assert OTHER_WRITER_NOTE in added["notes"]
+        await shop.back_up_app()
+        if old_files == "stay":
+            assert pages(newest_volumes(tmp_path)) == pages(first)
+            assert newest_volumes(tmp_path) != first
+        # The old machine may still prune its own files.
+        shutil.rmtree(folder)
+        for path in tmp_path.glob(f"backups/{folder.name}.*"):
+            path.unlink()
+        shop.world.processes("db")[0].write(3)
+        await shop.restore_app(source="usb")
+        assert shop.rows == ({1}, {2})
+
+    play(old, node_count=2)
+    play(new, seed=2)

@@ -39,6 +39,7 @@ from formation.apps.recovery.order import Outline, attempt_each, in_working_orde
 from formation.apps.recovery.outcome import Shortfall
 from formation.apps.recovery.project_files import describe_places, write_files
 from formation.apps.recovery.saved_home import SavedHome
+from formation.backup.target.repository import OTHER_WRITER_NOTE
 from formation.client.intents import Account, now_ms
 from formation.core.app import Outcome
 from formation.core.errors import ConflictError, DeniedError, FormationError
@@ -171,6 +172,8 @@ class HomeRecovery:
             yield f"{name} was removed or given up since its recovery; formation app restore {name} --from … starts it"
         if not self.apps:
             return
+        if any(each.part is Part.TARGET for each in self.settings):
+            yield OTHER_WRITER_NOTE
         for name in (each for each in self._home.idle_apps if each not in self._recorded):
             yield f"{name} was down or removed, and stays in its backup; formation app restore {name} --from … starts it"
         for name in sorted(self._home.apps.keys() & self._recorded.keys() - self.apps.keys()):

@@ -60,6 +60,10 @@ class DirectoryProcess:
             stream.writelines(pieces)
             _result(stream)
 
+    def copy(self, source: str, destination: str, paths: Sequence[str]) -> bool:
+        """See `Storage`."""
+        return cast("bool", self._call("copy", source, destination, paths))
+
     def delete(self, path: str) -> None:
         """See `Storage`."""
         self._call("delete", path)

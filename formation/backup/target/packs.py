@@ -11,7 +11,7 @@ import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from formation.backup import objects, tree
@@ -37,6 +37,8 @@ WHOLE_COUNT_MAX = 16
 HEAD_BATCH_COUNT, BATCHED_HEAD_MAX_BYTES = 32, 256 * KIB
 # An interrupted refresh reads at most this many heads again.
 TRANSACTION_PACK_COUNT = 1024
+# A server copies this many packs within the time that a request may take.
+COPY_BATCH_COUNT = 64
 
 
 class Packs:
@@ -108,6 +110,20 @@ class Packs:
             heads = ((pack, head) for batch in results for pack, head in batch if len(head) == pack.head_bytes)
             tables = ((pack, list(decode_pack(pack, head, pack.size_bytes))) for pack, head in heads)
             self.index.put_intact_packs((pack, table) for pack, table in tables if len(table) == pack.object_count)
+
+    def copy_trees(self, folder: str, roots: Collection[bytes], cache: Path) -> None:
+        """Have the target copy the packs of another writer's trees, as far as it can. `cache` is a file for their index."""
+        # Reading the heads would be in vain at a target that copies nothing.
+        if not self._storage.copy(folder, self._folder, ()):
+            return
+        with closing(Packs(self._storage, folder, cache, self._check)) as source:
+            source.refresh()
+            names = sorted(source.live_bytes(roots).keys() - source.index.damaged_packs() - self.index.packs().keys())
+        for start in range(0, len(names), COPY_BATCH_COUNT):
+            self._check()
+            if not self._storage.copy(folder, self._folder, [_place(name) for name in names[start : start + COPY_BATCH_COUNT]]):
+                break
+        self.refresh()
 
     def verify(self, name: str, stored_bytes: int) -> None:
         """Read a whole pack, and forget its damaged objects."""
@@ -291,5 +307,9 @@ class Packs:
             self._other_files.remove(name)
 
     def _path(self, name: str) -> str:
-        # FAT limits the entries of a directory.
-        return f"{self._folder}/{name[0]}/{name}"
+        return f"{self._folder}/{_place(name)}"
+
+
+def _place(name: str) -> str:
+    # FAT limits the entries of a directory.
+    return f"{name[0]}/{name}"

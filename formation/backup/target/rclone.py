@@ -149,6 +149,16 @@ class Rclone:
             self._request("POST", path, headers, 0, pieces)
         self._window.cache_clear()
 
+    def copy(self, source: str, destination: str, paths: Sequence[str]) -> bool:
+        """See `Storage`. Over SFTP, rclone would download each file and upload it again."""
+        if self._location.kind != "s3" or not paths:
+            return self._location.kind == "s3"
+        folders = (f"target:{self._location.path}/{folder}" for folder in (source, destination))
+        with open(memfd_create("paths"), "rb") as listed:
+            os.pwrite(listed.fileno(), "\n".join(paths).encode(), 0)
+            options = ("--files-from-raw=-", "--no-traverse", "--ignore-checksum", "--retries=1")
+            return self._run("copy", *options, *folders, stdin=listed.fileno()) == 0
+
     def delete(self, path: str) -> None:
         """See `Storage`."""
         with self._turns:
@@ -260,7 +270,7 @@ class Rclone:
             self._run(*arguments, stdout=output.fileno())
             return os.pread(output.fileno(), _LOG_LINE_SIZE_MAX_BYTES, 0)
 
-    def _run(self, *arguments: str, stdout: int = subprocess.DEVNULL) -> int:
+    def _run(self, *arguments: str, stdin: int = subprocess.DEVNULL, stdout: int = subprocess.DEVNULL) -> int:
         """Run rclone and return its status. The kernel kills it if this thread ends, and so also with the node."""
         files: list[int] = []
         try:
@@ -270,7 +280,7 @@ class Rclone:
                 ("setpriv", "--pdeathsig=KILL", self._program, *_OPTIONS, *arguments),
                 env={**env, **settings, "RCLONE_USER": "formation", "RCLONE_PASS": self._password},
                 pass_fds=files,
-                stdin=subprocess.DEVNULL,
+                stdin=stdin,
                 stdout=stdout,
                 stderr=subprocess.PIPE,
             ) as process:

@@ -29,6 +29,10 @@ from formation.core.app import AppRelease
 from formation.core.errors import ConflictError, UnavailableError
 
 _HELD_NOTE = "held"
+OTHER_WRITER_NOTE = (
+    "this machine never prunes another one's backups, and uploads all data again, except restored volumes that S3 can copy"
+    " or a directory can link"
+)
 FILE_DISK = "file"
 """Each file of an image is the only disk of a tree."""
 

@@ -65,6 +65,9 @@ class Storage(Protocol):
     def write(self, path: str, pieces: Sequence[bytes]) -> None:
         """Store a file. An interruption may leave a shorter one, or one with `PARTIAL_SUFFIX`. May raise `TargetFullError`."""
 
+    def copy(self, source: str, destination: str, paths: Sequence[str]) -> bool:
+        """Copy files between two folders within the target. Return False if it cannot do that by itself."""
+
     def delete(self, path: str) -> None:
         """Delete a file. May raise `DeletionDeniedError`."""
 
@@ -116,7 +119,7 @@ def check_writable(storage: Storage) -> bool:
 
 
 class Directory:
-    """Implements `Storage` without links or permissions, which the file systems of USB disks lack."""
+    """Implements `Storage` without depending on links or permissions, which the file systems of USB disks lack."""
 
     def __init__(self, location: str) -> None:
         self.location, self._path = location, Path(location)
@@ -177,6 +180,20 @@ class Directory:
             finally:
                 partial.unlink(missing_ok=True)
             sync_directory(target.parent)
+
+    def copy(self, source: str, destination: str, paths: Sequence[str]) -> bool:
+        """See `Storage`. A file is never changed in place, so a hard link is as good as a copy."""
+        try:
+            for path in paths:
+                # An unmounted disk has no source, and so gets no directories.
+                (original := self._path / source / path).stat()
+                (link := self._path / destination / path).parent.mkdir(parents=True, exist_ok=True)
+                link.hardlink_to(original)
+            for folder in {each for path in paths for each in Path(destination, path).parents}:
+                sync_directory(self._path / folder)
+        except OSError:
+            return False
+        return True
 
     def delete(self, path: str) -> None:
         """See `Storage`."""

@@ -62,6 +62,10 @@ class Watched:
         """See `Storage`."""
         self._call(partial(self._inner.write, path, pieces), sum(map(len, pieces)))
 
+    def copy(self, source: str, destination: str, paths: Sequence[str]) -> bool:
+        """See `Storage`."""
+        return self._call(partial(self._inner.copy, source, destination, paths))
+
     def delete(self, path: str) -> None:
         """See `Storage`."""
         self._call(partial(self._inner.delete, path))

@@ -18,6 +18,7 @@ import trio
 
 from formation.backup.keyring import SEALED_KEY_COUNT_MAX, Keyring
 from formation.backup.store import storage_errors
+from formation.backup.target.key_box import KeyBox
 from formation.core.codec import encode
 from formation.core.errors import FormationError
 from formation.core.files.atomic_write import replace_durably
@@ -39,8 +40,18 @@ KEEP_UNUSED_S = 7 * 86_400
 _writing = threading.Lock()
 
 
+class Restored(msgspec.Struct, frozen=True, kw_only=True):
+    """The tree at a target from which a volume was restored."""
+
+    app: str
+    writer: str
+    root: bytes
+    key_box: KeyBox
+
+
 class _File(msgspec.Struct, frozen=True):
-    secrets: tuple[bytes, ...]
+    secrets: tuple[bytes, ...] = ()
+    restored: Restored | None = None
 
 
 class VolumeKeys:
@@ -51,12 +62,16 @@ class VolumeKeys:
 
     async def secrets(self, owner: str, volume: str) -> tuple[bytes, ...]:
         """Return a volume's keys."""
-        return await trio.to_thread.run_sync(_read, self._path(owner, volume))
+        return (await trio.to_thread.run_sync(_read, self._path(owner, volume))).secrets
 
-    async def remember(self, owner: str, volume: str, keyring: Keyring) -> None:
+    async def restored(self, owner: str, volume: str) -> Restored | None:
+        """Return the source of a volume's last restore from a target."""
+        return (await trio.to_thread.run_sync(_read, self._path(owner, volume))).restored
+
+    async def remember(self, owner: str, volume: str, keyring: Keyring, restored: Restored | None = None) -> None:
         """Add to a volume's keys."""
         try:
-            await trio.to_thread.run_sync(_add, self._path(owner, volume), keyring.secrets)
+            await trio.to_thread.run_sync(_add, self._path(owner, volume), keyring.secrets, restored)
         except FormationError as exc:
             log.warning("backup.keys_not_kept", volume=volume, reason=exc.message)
 
@@ -102,16 +117,16 @@ class VolumeKeys:
         return self._folder / f"{hashlib.sha256(encode([owner, volume])).hexdigest()[:32]}.json"
 
 
-def _read(path: Path) -> tuple[bytes, ...]:
+def _read(path: Path) -> _File:
     with suppress(UnreadableFileError):
-        return (read_file(path, _File, fix="") or _File(())).secrets
-    return ()
+        return read_file(path, _File, fix="") or _File()
+    return _File()
 
 
-def _add(path: Path, secrets: Sequence[bytes]) -> None:
+def _add(path: Path, secrets: Sequence[bytes], restored: Restored | None) -> None:
     with _writing, storage_errors("write to", path.parent):
         known = _read(path)
-        if not set(secrets) <= set(known):
+        if restored is not None or not set(secrets) <= set(known.secrets):
             path.parent.mkdir(mode=0o700, exist_ok=True)
-            kept = (*(each for each in known if each not in secrets), *secrets)[-KEY_COUNT_MAX:]
-            replace_durably(path, encode_file(_File(kept)), mode=0o600)
+            kept = (*(each for each in known.secrets if each not in secrets), *secrets)[-KEY_COUNT_MAX:]
+            replace_durably(path, encode_file(_File(kept, restored or known.restored)), mode=0o600)

@@ -64,6 +64,8 @@ class Contents:
         )
         if (previous := await connection.run(repository.newest)) is not None:
             await volumes.continue_from(previous)
+        else:
+            await volumes.continue_restored(self.app)
         return await with_retries(partial(self._send, connection, repository, volumes))
 
     async def _send(self, connection: Connection, repository: Repository, volumes: Volumes) -> AppBackup:

@@ -20,6 +20,7 @@ from formation.backup.lazy_disk import ReadObjects
 from formation.backup.reader import read_manifest, restore_disk
 from formation.backup.store import ObjectStore, storage_errors
 from formation.backup.target.history import BackupName
+from formation.backup.target.key_box import BOX_SIZE_MAX_BYTES, lock_keys
 from formation.backup.target.location import Access
 from formation.backup.target.pack_reader import PackReader, incomplete
 from formation.backup.target.record import ImageFiles
@@ -31,7 +32,7 @@ from formation.core.errors import DecodeError, NotFoundError
 from formation.core.event.copies import import_set_id
 from formation.core.ids import check_digest, check_label
 from formation.core.units import MIB
-from formation.node.features.backups.capture.volume_keys import VolumeKeys
+from formation.node.features.backups.capture.volume_keys import Restored, VolumeKeys
 from formation.node.features.backups.points.imports import PointImports
 from formation.node.features.backups.targets.connection import Connection
 from formation.node.features.backups.targets.transfers import OpenTransfer, Transfer, Transfers
@@ -122,8 +123,16 @@ class Download:
         if volume.salvage_keyring and not is_written:
             await write(disks.retention.folders.path(disk_id) / disk_file(name))
         if not volume.stored_as:
-            await VolumeKeys(self.local).remember(self.owner, name, Keyring.decode(volume.keyring))
+            await self._remember(opened.transfer.backup, volume)
         await self.send({"disk": {"disk_id": disk_id, "used_mib": -(-used_bytes // MIB)}, "is_incomplete": is_incomplete})
+
+    async def _remember(self, backup: BackupName, volume: WantedVolume) -> None:
+        """Let the volume's next backup continue this one, unless this one may be damaged."""
+        keyring = Keyring.decode(volume.keyring)
+        box = lock_keys(keyring, keyring.secrets[-1], root=volume.root)
+        restored = Restored(app=backup.app, writer=backup.writer, root=volume.root, key_box=box)
+        is_usable = not volume.salvage_keyring and len(box) <= BOX_SIZE_MAX_BYTES
+        await VolumeKeys(self.local).remember(self.owner, volume.name, keyring, restored if is_usable else None)
 
     async def _begin_disk(self, opened: OpenTransfer, volume: WantedVolume, path: Path) -> bool:
         """Leave the data to the background if that is possible, and return whether it is."""

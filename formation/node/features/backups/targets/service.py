@@ -19,7 +19,7 @@ from formation.api.backups import AddedTarget, BackupProgress, CheckedBackups, P
 from formation.backup.store import storage_errors
 from formation.backup.target.entries import APP_VERB, KEY_PREFIX, split_target_key
 from formation.backup.target.messages import AddTarget, CheckTarget
-from formation.backup.target.repository import list_backups
+from formation.backup.target.repository import OTHER_WRITER_NOTE, list_backups
 from formation.backup.target.storage import AbsentTargetError, Storage, TargetFullError, check_writable, read_marker
 from formation.core.app import AppRecord, is_clone
 from formation.core.errors import ConflictError, FormationError, HostError, NotFoundError
@@ -139,6 +139,8 @@ class BackupTargets:
             marker, notes = await connection.run(_set_up, storage, is_new=is_new, creates=request.creates)
             may_delete = await connection.run(_may_delete, storage, is_new=is_new)
             disk = await connection.run(storage.probe)
+            if is_new and any(each.writer != request.key.writer for each in await connection.run(list_backups, storage)):
+                notes += (OTHER_WRITER_NOTE,)
         settings = {key: value for key, value in asdict(request).items() if key != "creates" and value is not None}
         async with self._changing:
             old = self._check_addition(account, name, location, marker=marker)

@@ -39,6 +39,7 @@ from formation.node.features.backups.capture.messages import Base, Result, Task,
 from formation.node.features.backups.capture.subjects import last_user
 from formation.node.features.backups.targets.connection import Connection
 from formation.node.features.backups.targets.points import try_points
+from formation.node.features.backups.targets.restored import restored_bases
 from formation.node.features.backups.targets.sources import Sources
 from formation.node.queries.local import LocalNode
 from formation.releases import Capability
@@ -101,6 +102,11 @@ class Volumes:
             if volume.key_box:
                 self._earlier[volume.name] = base
             self._base_sizes_bytes[volume.set_id] = volume.size_bytes
+
+    async def continue_restored(self, app: AppRecord) -> None:
+        """Send only what differs from the backup that this node has restored, as far as the target can copy that."""
+        if self.local.state.view.has_level(Capability.INHERITED_KEYS.since):
+            self._earlier |= await restored_bases(self.local, self.connection, self.packs, app)
 
     async def send(self, app: AppRecord, mounted: Collection[str]) -> SentVolumes:
         """Send the app's volumes. Those in `mounted` must be included if they have any data.

@@ -18,7 +18,7 @@ from formation.backup.folders.browse import copy_from_folder, find_folder, list_
 from formation.backup.folders.snapshot import remove
 from formation.backup.target.location import Access
 from formation.backup.target.rclone import open_storage
-from formation.backup.target.record import folder_password
+from formation.backup.target.record import WriterKey, folder_password
 from formation.backup.target.storage import DeletionDeniedError, Directory, TargetFullError, read_marker
 from formation.client.backups.credentials import find_access
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError
@@ -29,6 +29,7 @@ from formation.vmm.devices.folders.hidden import REPLACED
 from tests.debian_packages import prefix_once, unpack
 from tests.target_servers import openssh_server
 from tests.unit.node.features.backups.folders.home import Home, contents, flip, write
+from tests.unit.node.nodes import USER
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")]
 deep = pytest.mark.deep("backups")
@@ -269,6 +270,15 @@ async def test_a_file_that_the_folder_no_longer_has_is_repaired_from_another_tar
         shutil.rmtree(path)
     await home.restore(first, operator=os.geteuid())
     assert contents(home.photos) == FILES | files
+
+
+@deep
+@pytest.mark.xfail(strict=True, reason="each machine has its own restic repository")
+async def test_a_new_machine_does_not_send_a_library_again(home):
+    write(home.photos, {"video": os.urandom(MIB)})
+    await home.back_up()
+    home.target.key = WriterKey.derive(USER, "new")
+    assert (await home.back_up()).sent_bytes < MIB
 
 
 @deep
