@@ -15,7 +15,8 @@ from formation.backup.target.repository import OTHER_WRITER_NOTE, list_backups, 
 from formation.backup.target.storage import Directory
 from formation.core.event import VmFailoverSet
 from formation.core.spec import FailoverPolicy, WhenCutOff
-from formation.node.features.backups.capture import volume_keys
+from formation.node.features.backups.capture import export, volume_keys
+from formation.releases import Capability
 from formation.vmm.copies import keys
 from tests.sim.command_line import CommandLine
 from tests.sim.nodes.plan import APP
@@ -234,3 +235,24 @@ def test_a_new_machine_continues_the_backup_that_it_has_restored(tmp_path, old_f
 
     play(old, node_count=2)
     play(new, seed=2)
+
+
+@deep
+def test_a_precopy_passes_inherited_keys_on_to_the_export(tmp_path, monkeypatch):
+    monkeypatch.setattr(export, "SPOOLED_SIZE_MAX_BYTES", -1)
+    test_unchanged_volumes_are_not_sent_again(tmp_path, 1, (separate, join))
+
+
+@deep
+def test_nothing_is_inherited_until_all_members_know_of_it(tmp_path, monkeypatch):
+    async def story(shop):
+        await shop.up()
+        await shop.back_up_app(tmp_path)
+        first = newest_keys(tmp_path)
+        await separate(shop)
+        await shop.back_up_app()
+        assert newest_keys(tmp_path).isdisjoint(first)
+        assert not any(volume.key_box for volume in newest_record(tmp_path)[1].volumes)
+
+    monkeypatch.setattr(Capability.INHERITED_KEYS, "since", "99.0.0")
+    play(story)
