@@ -148,3 +148,8 @@ test("a loud service hides no other", () => {
   assert.deepEqual([shown[0].text, shown.at(-1).text, shown.length], ["FATAL", 8999, 501]);
   assert.deepEqual(shownLines(lines, "db"), [lines[0]]);
 });
+
+test("text keeps its tabs and lines, and no part of a terminal sequence", () => {
+  assert.equal(clean("INFO\tready\n\tat Main"), "INFO\tready\n\tat Main");
+  assert.equal(withoutEscapes("\u001b[?1h\u001b=a\u001b(B\u001b[mb\u001b7c\u001b8\u001bP+q544e\u001b\\d"), "abcd");
+});

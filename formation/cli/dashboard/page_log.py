@@ -79,13 +79,14 @@ class PageLog:
             is_over=self._note_poll,
             # The page has no shell.
             omitted=SHELL_OFFER,
-            search=(lambda text: self._search in without_sequences(text).lower()) if self._search else None,
+            search=(lambda text: bool(matching_rows(text, self._search))) if self._search else None,
         )
         self._is_current = False
         self._channel.send({"log": {}})
         for line in lines:
             with self._batch_lock:
-                self._batch.add(line)
+                for text in matching_rows(line.text, "" if line.is_notice else self._search):
+                    self._batch.add(replace(line, text=text))
 
     def _note_poll(self, _: Sequence[ShownVm]) -> bool:
         if not self._is_current:
@@ -105,6 +106,12 @@ class PageLog:
                 batch, self._batch = self._batch, Batch()
             for line in batch.lines():
                 self._channel.send({"line": asdict(line) | {"text": excerpt(line.text, self._search)}})
+
+
+def matching_rows(text: str, search: str) -> list[str]:
+    """Return the rows of a line that a search finds. As in `app logs`, each state of a progress bar has its own."""
+    rows = (row.expandtabs() for row in without_sequences(text).lstrip("\r").split("\r"))
+    return [row for row in rows if search in row.lower()]
 
 
 def excerpt(text: str, search: str) -> str:

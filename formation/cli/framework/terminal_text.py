@@ -16,8 +16,9 @@ NON_ASCII_CONTROLS = r"\x7f-\x9f\u061c\u200b-\u200f\u2028-\u202e\u2066-\u2069\ud
 
 _UNPRINTABLE = re.compile(rf"[\x00-\x1f{NON_ASCII_CONTROLS}]")
 _UNPRINTABLE_IN_LINES = re.compile(rf"[\x00-\x08\x0b-\x1f{NON_ASCII_CONTROLS}]")
-# Complete CSI and OSC sequences, such as colours in a log, are dropped because their remains would clutter the text.
-_SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b\n]*(?:\x07|\x1b\\))")
+# Complete sequences, such as colours in a log, are dropped because their remains would clutter the text. These are the control
+# sequences and control strings of ECMA-48, and all other escape sequences of ECMA-35. The dashboard's text.js has the same.
+_SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|[\]PX^_][^\x07\x1b\n]*(?:\x07|\x1b\\)|(?![\[\]PX^_])[ -/]*[0-~])")
 _LINE_END = re.compile(r"\r+\n?")
 
 

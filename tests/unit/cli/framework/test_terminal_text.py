@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from formation.cli.framework.output import Printer
-from formation.cli.framework.terminal_text import DataWriter
+from formation.cli.framework.terminal_text import DataWriter, without_sequences
 from formation.cli.main import run_command_line
 from formation.node.observability.logs import _escape_controls
 from tests.unit.cli import fake_node
@@ -116,3 +116,9 @@ def test_a_stream_may_be_split_anywhere() -> None:
 
 def test_the_console_log_of_a_node_escapes_control_characters() -> None:
     assert not CONTROL.search(_escape_controls(None, "info", {"reason": HOSTILE})["reason"])
+
+
+@pytest.mark.parametrize("sequence", ["\x1b[?1h\x1b=", "\x1b(B\x1b[m", "\x1b7", "\x1bc", "\x1bP+q544e\x1b\\"])
+def test_no_part_of_a_sequence_is_left(sequence: str) -> None:
+    """.NET writes the first of these at its start, and `tput sgr0` the second."""
+    assert without_sequences(f"a{sequence}b") == "ab"

@@ -2,10 +2,10 @@
 
 const SIZES = ["B", "KiB", "MiB", "GiB", "TiB"];
 
-// Control, bidirectional and zero-width characters, with which one name could imitate another. Callers split lines first.
-const UNSEEN = /[\u0000-\u001f\u007f-\u009f\u00ad\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]/gu;
-// Terminal escape sequences in guest output (ECMA-48 section 5.4).
-const ESCAPES = /\u001b(?:\[[0-?]*[ -/]*[@-~]|\][^\u0007\u001b\n]*(?:\u0007|\u001b\\)|[@-Z^_])/gu;
+// Control, bidirectional and zero-width characters, with which one name could imitate another. Tabs and line feeds stay.
+const UNSEEN = /[\u0000-\u0008\u000b-\u001f\u007f-\u009f\u00ad\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]/gu;
+// Terminal escape sequences in guest output, as in terminal_text.py.
+const ESCAPES = /\u001b(?:\[[0-?]*[ -/]*[@-~]|[\]PX^_][^\u0007\u001b\n]*(?:\u0007|\u001b\\)|(?![[\]PX^_])[ -/]*[0-~])/gu;
 
 export function clean(text) {
   return String(text).replace(UNSEEN, "");
