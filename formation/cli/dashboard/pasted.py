@@ -20,6 +20,7 @@ from formation.cli.dashboard.paste_mistakes import paste_mistakes
 from formation.cli.dashboard.project_place import FAILED_SUFFIX, PREVIOUS_SUFFIX, ProjectPlace, own_directory
 from formation.cli.dashboard.variables import edit_variables, variable_names
 from formation.compose.definition import AppDefinition, Confinement, Finding, Location
+from formation.compose.load.env_file import UNREADABLE_HINT
 from formation.compose.load.model import ComposeError
 from formation.compose.names import app_label
 from formation.core.errors import ConflictError, FormationError, UsageError
@@ -127,10 +128,18 @@ class PastedProject:
 
     def describe(self, findings: Iterable[Finding]) -> list[str]:
         """Word warnings or errors by the fields of the form. A mistake of pasting stands for its effects on that line."""
-        found = ((self._field_of(each.location), each.message + (f" ({each.hint})" if each.hint else "")) for each in findings)
+        found = ((self._field_of(each.location), self._text_of(each)) for each in findings)
         lines = [*self._mistakes.items(), *(each for each in found if each[0] not in self._mistakes)]
         lines.sort(key=lambda each: each[0])
         return [f"{field}{f', line {line}' if line else ''}: {text}" for (field, line), text in lines]
+
+    def _text_of(self, finding: Finding) -> str:
+        hint = finding.hint
+        if hint == UNREADABLE_HINT:
+            # A browser can create no other file.
+            name = os.path.relpath(self._place.variables_file, self._place.directory)
+            hint = f"enter its lines under {VARIABLES_FIELD}, and name {name} here"
+        return finding.message + (f" ({hint})" if hint else "")
 
     def _field_of(self, location: Location) -> tuple[str, int]:
         if location.path == self._place.variables_file and location.line in self._typed_lines:

@@ -24,6 +24,7 @@ _KEY = re.compile(r"(?:export[ \t]++)?(?P<name>[\w.\[\]-]*+)[^\S\n]*+(?:(?P<assi
 _QUOTED = {quote: re.compile(rf"{quote}((?:[^\\{quote}]|\\.)*+){quote}", re.DOTALL) for quote in "'\""}
 _ESCAPE = re.compile(r"\\(0[0-3][0-7]{2}|.)", re.DOTALL)
 _ESCAPES = {"a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v", '"': '"', "\\": "\\", "$": "$$"}
+UNREADABLE_HINT = "create the file, even an empty one, or correct its path"
 
 
 def read_env_file(
@@ -38,9 +39,8 @@ def read_env_file(
     """Return a file's variables. In its values, `variables` take precedence over earlier lines, and those over `earlier`."""
     report.check_path(path, named_at)
     try:
-        hint = "create the file, even an empty one, or correct its path"
         # A comment may be in any encoding.
-        text = read_user_text(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint=hint, errors="surrogateescape")
+        text = read_user_text(path, size_max_bytes=FILE_SIZE_MAX_BYTES, hint=UNREADABLE_HINT, errors="surrogateescape")
     except UsageError as exc:
         report.error(named_at, exc.message, exc.hint)
         return {}

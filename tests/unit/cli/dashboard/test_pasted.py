@@ -219,3 +219,15 @@ def test_typography_is_only_questioned_where_it_may_be_meant_as_syntax(directory
     with project.on_trial() as definition:
         warnings = [text for text in project.describe(definition.warnings) if "this line" in text]
     assert [text.partition(",  ")[0][:45] for text in warnings] == ["Variables, line 3: this line has curly quotes"]
+
+
+@pytest.mark.parametrize("name", [".env", "stack.env"])
+def test_a_missing_env_file_has_a_fix_that_the_form_allows(directory, name):
+    compose = "services: {web: {image: nginx, env_file: NAME}}"
+    with (
+        pytest.raises(UsageError, match=r"enter its lines under Variables, and name \.env here"),
+        PastedProject(pasted_place("photos"), compose.replace("NAME", name), "").on_trial(),
+    ):
+        pass
+    with PastedProject(pasted_place("photos"), compose.replace("NAME", ".env"), "A=1").on_trial() as definition:
+        assert definition.name == "photos"
