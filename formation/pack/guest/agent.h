@@ -311,6 +311,8 @@ int cover_share(const char *name, const char *directory, char **kept, int kept_c
 int forget_files(void);
 /* setup/options.c: `agent options HOME early|late` applies the options that come before or after the volumes. */
 int apply_options(const char *stage);
+/* The VM's own network namespace, while a container in another one applies its `sysctls`; otherwise -1. */
+extern int vm_network;
 /* net/backlog.c: scan the service's sockets if that is due or was requested. Returns the milliseconds until the next call. */
 int keep_backlogs(void);
 void request_backlog_scan(void);

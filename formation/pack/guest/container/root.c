@@ -44,6 +44,7 @@ static const char *isolate(const char *id) {
     const char *runtime = strdup(state_path(id, "runtime"));
     home = formatted("%s/formation", runtime);
     if (!write_text(formatted(CGROUPS "/%s/runtime/cgroup.procs", id), "0")) return failure_of("cannot enter", "its cgroup");
+    if (!is_on_host()) vm_network = open("/proc/self/ns/net", O_RDONLY | O_CLOEXEC);
     const char *why = enter_container_network(id);
     if (why) return why;
     /* A disk that the host unmounts must not stay mounted here. */
@@ -200,6 +201,7 @@ static void take_errors_as_notes(void) {
 static bool apply_early_options(void) {
     take_errors_as_notes();
     bool is_applied = !apply_options("early");
+    shut(&vm_network);
     dup2(1, 2);
     return is_applied;
 }

@@ -6,11 +6,14 @@
 #define _GNU_SOURCE
 #include <errno.h>
 #include <limits.h>
+#include <sched.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mount.h>
 #include <sys/stat.h>
+#include <sys/wait.h>
+#include <unistd.h>
 
 #include "../agent.h"
 #include "../container/container.h"
@@ -22,10 +25,26 @@ static int refuse(const char *what, const char *path) {
     return 1;
 }
 
+int vm_network = -1;
+
+/* A container's network namespace lacks the settings of the whole kernel, such as net.core.rmem_max, or has them read-only.
+ * Those of an interface are never passed on, because the VM's interfaces belong to its router. */
+static bool set_in_vm_network(const char *path, const char *value) {
+    int cause = errno, status;
+    if (vm_network < 0 || (cause != ENOENT && cause != EACCES) || strstr(path, "/conf/") || strstr(path, "/neigh/")) return false;
+    pid_t child = fork();
+    if (!child) _exit(!setns(vm_network, CLONE_NEWNET) && write_text(path, value) ? 0 : errno);
+    if (child < 0 || waitpid(child, &status, 0) != child) return false;
+    errno = WEXITSTATUS(status);
+    return !status;
+}
+
 static void set_sysctl(const char *name, const char *value) {
     char path[PATH_MAX];
     snprintf(path, sizeof path, "/proc/sys/%s", name);
-    if (!write_text(path, *value ? value : "\n")) dprintf(2, "formation: cannot set the sysctl %s: %s\n", name, strerror(errno));
+    if (!*value) value = "\n";
+    if (write_text(path, value) || set_in_vm_network(path, value)) return;
+    dprintf(2, "formation: cannot set the sysctl %s: %s\n", name, strerror(errno));
 }
 
 static int mount_tmpfs(const char *path, const char *size) {

@@ -30,6 +30,16 @@ async def test_a_service_exceeds_the_kernels_defaults_and_keeps_its_own_sysctls(
         assert await ask(await app.run("later"), "cat /proc/sys/vm/max_map_count /proc/sys/fs/file-max") == "2000000\n500000"
 
 
+async def test_a_container_sets_the_network_settings_that_have_no_namespace(tmp_path):
+    sysctls = {"net.core.rmem_max": "26214400", "net.core.netdev_max_backlog": "5000", "net.core.somaxconn": "77"}
+    files = " ".join(f"/proc/sys/{name.replace('.', '/')}" for name in sysctls)
+    async with app_vm(tmp_path) as app:
+        sync = await app.run("sync", options=options(sysctls=sysctls))
+        assert await ask(app.vm, f"cat {files}") == "26214400\n5000\n4096"
+        assert await ask(sync, "cat /proc/sys/net/core/somaxconn") == "77"
+        assert "cannot set" not in sync.log
+
+
 async def test_a_container_starts_and_writes_on_a_root_disk_that_another_has_filled(tmp_path):
     async with app_vm(tmp_path) as app:
         before = await ask(app.vm, f"cat {RESERVE}")
