@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UsageError
 from formation.net.ingress.control import Place
 from formation.net.ingress.domain_check import records_at
-from formation.net.ingress.domains.name_servers import find_zone, values_at
+from formation.net.ingress.domains.name_servers import Zone, find_zone, values_at
 from formation.net.ingress.domains.provider import Change, change_records
 from formation.net.ingress.domains.store import FILE_NAME, ChallengeRecord, Domain, Stored, read_stored, write_stored
 
@@ -90,8 +90,9 @@ class Domains:
         async with self._editing:
             before = self._check_new(domain)
             zone = await find_zone(challenge_name := f"_acme-challenge.{domain.name}", self._resolvers)
+            await _check_no_alias(zone, challenge_name)
             domain = replace(domain, zone=zone.name, address=before.address if before and sets_address is not False else "")
-            found = await values_at(zone, _unused_name(domain), "A")
+            found = await values_at(zone, _unused_name(domain.name), "A")
             existing = set[str]().union(*found.values()) if found else None
             probe = Change("create", "TXT", challenge_name, secrets.token_hex(16))
             await change_records(domain, probe, replace(probe, action="delete"))
@@ -124,6 +125,7 @@ class Domains:
         """See `Records`."""
         if (domain := self._named(record.domain)) is None:
             raise NotFoundError(f"the domain {record.domain} was removed", hint="formation net domain add")
+        await _check_no_alias(await find_zone(record.name, self._resolvers), record.name)
         self._in_use.add(record)
         await self._store(lambda stored: replace(stored, challenges=(*stored.challenges, record)))
         await change_records(domain, Change("create", "TXT", record.name, record.value))
@@ -219,7 +221,7 @@ class Domains:
             self._addresses.pop(domain.name)
 
     async def _why_unresolved(self, domain: Domain) -> str:
-        name = _unused_name(domain)
+        name = _unused_name(domain.name)
         if await records_at(name, "A", self._resolvers):
             return ""
         found = await values_at(await find_zone(name, self._resolvers), name, "A")
@@ -241,6 +243,17 @@ class Domains:
             self._stored = stored
 
 
-def _unused_name(domain: Domain) -> str:
+async def _check_no_alias(zone: Zone, name: str) -> None:
+    """Some providers accept a record beside an alias, and drop it. A wildcard's alias gives way to the record."""
+    found = await values_at(zone, name, "CNAME")
+    inherited = await values_at(zone, _unused_name(name.partition(".")[2]), "CNAME") if any(found.values()) else {}
+    if targets := [target for server, values in inherited.items() for target in found.get(server, set()) - values]:
+        raise ConflictError(
+            f"cannot create the TXT record {name}: it is an alias of {min(targets).rstrip('.')}, which is not followed",
+            hint="delete that CNAME record at the provider, or use a subdomain that has none",
+        )
+
+
+def _unused_name(domain: str) -> str:
     """Return a name that only the wildcard matches, and for which no resolver has cached an answer."""
-    return f"check-{secrets.token_hex(4)}.{domain.name}"
+    return f"check-{secrets.token_hex(4)}.{domain}"

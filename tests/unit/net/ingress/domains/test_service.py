@@ -53,8 +53,9 @@ class Provider:
     async def find_zone(self, *_: object) -> Zone:
         return Zone("example.org", ("192.0.2.53",))
 
-    async def values_at(self, zone: Zone, _name: str, kind: str) -> dict[str, set[str]]:
-        return {zone.servers[0]: {each[2] for each in self.records if each[0] in (kind, "CNAME") and not self.is_lagging}}
+    async def values_at(self, zone: Zone, name: str, kind: str) -> dict[str, set[str]]:
+        named = [each for each in self.records if each[1] == name] or [each for each in self.records if each[1][0] == "*"]
+        return {zone.servers[0]: {each[2] for each in named if each[0] in (kind, "CNAME") and not self.is_lagging}}
 
     async def records_at(self, *_: object) -> list[str]:
         return [] if self.is_hidden else [each[2] for each in self.records if each[0] == "A"]
@@ -167,3 +168,27 @@ async def test_the_wait_for_a_record_is_limited(
     await (order := DnsChallenge(HOME.name, domains, (), failure_count=failure_count)).show({CHALLENGE: "answer"})
     assert trio.current_time() - began_s == pytest.approx(wait_s, abs=challenge.POLL_S)
     assert ("did not reach the name servers of example.org (192.0.2.53)" in order.diagnosis) is is_lagging
+
+
+ALIAS = ("CNAME", CHALLENGE, "home.challenges.example.net.")
+
+
+async def test_an_alias_of_the_challenge_record_is_named_as_the_cause(provider: Provider) -> None:
+    provider.records = {ALIAS}
+    with pytest.raises(ConflictError, match=r"is an alias of home\.challenges\.example\.net"):
+        await provider.node().add(HOME, sets_address=False)
+
+
+async def test_an_alias_that_is_added_later_is_named_too(provider: Provider) -> None:
+    await (domains := provider.node()).add(HOME, sets_address=False)
+    provider.records = {ALIAS}
+    with pytest.raises(ConflictError, match="is an alias"):
+        await DnsChallenge(HOME.name, domains, (), failure_count=0).show({CHALLENGE: "answer"})
+
+
+@pytest.mark.xfail(strict=True, reason="a challenge that is delegated by a CNAME record is not followed")
+async def test_a_delegated_challenge_is_answered_at_its_target(provider: Provider) -> None:
+    provider.records = {ALIAS}
+    await (domains := provider.node()).add(HOME, sets_address=False)
+    await DnsChallenge(HOME.name, domains, (), failure_count=0).show({CHALLENGE: "answer"})
+    assert ("TXT", "home.challenges.example.net", "answer") in provider.records
