@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.deep("dashboard"), pytest.mark.processes, pytest.mark.
 
 PATIENCE_S = 180
 NGINX = """daemon off; pid nginx.pid; events {}
-http { access_log off; TEMP server { listen 127.0.0.1:PORT; location / { proxy_pass SITE; } } }
+http { access_log off; TEMP server { listen 127.0.0.1:PORT; location / { GUARD proxy_pass SITE; } } }
 """
 SHOP = """services:
   db:
@@ -63,14 +63,15 @@ def formation(tmp_path):
 
 
 @contextmanager
-def behind_nginx(link, folder):
+def behind_nginx(link, folder, guard=""):
     """Yield the link with the address of the proxy."""
     port, kinds = free_port(), ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     temp = " ".join(f"{kind}_temp_path temp;" for kind in kinds)
-    (folder / "nginx.conf").write_text(NGINX.replace("TEMP", temp).replace("PORT", str(port)).replace("SITE", link["address"]))
+    config = NGINX.replace("TEMP", temp).replace("PORT", str(port)).replace("SITE", link["address"])
+    (folder / "nginx.conf").write_text(config.replace("GUARD", guard))
     with subprocess.Popen(["nginx", "-e", "stderr", "-p", folder, "-c", "nginx.conf", "-g", "master_process off;"]) as nginx:
         try:
-            wait_for(lambda: is_open(f"http://127.0.0.1:{port}"), what="nginx")
+            wait_for(lambda: is_open(f"http://me:pw@127.0.0.1:{port}"), what="nginx")
             yield link["url"].replace(link["address"], f"http://127.0.0.1:{port}")
         finally:
             nginx.terminate()
@@ -106,6 +107,7 @@ def paste_and_correct(window):
 def read_the_log(window):
     see(window, "#log", "quiet one soon.")
     see(window, "#log", "0… [cut]")
+    window.wait("document.querySelector('.file pre')?.textContent === arguments[0]", SHOP)
     window.run("document.querySelector('.log').scrollTop = 3000")
     see(window, "#log", "Follow")
     state = "const log = document.querySelector('.log'); return [log.scrollTop, log.innerText]"
@@ -190,6 +192,54 @@ def test_an_app_from_its_first_paste_to_its_removal(formation, tmp_path):
         act(window, "Remove", confirm="Remove", expected="Its data stays in the volume of /path/to/shop")
         act(window, "Delete its data", confirm="Remove", expected="shop is removed.")
         assert (formation.json("app", "list"), formation.json("volume", "list")) == ([], [])
+
+
+def test_a_proxy_may_have_its_own_password_and_its_refusal_signs_nobody_out(formation, tmp_path):
+    (tmp_path / "users").write_text("me:{PLAIN}pw\n")
+    guard = f"auth_basic home; auth_basic_user_file users; if (-f {tmp_path}/expired) {{ return 401; }}"
+    with browser() as window, behind_nginx(formation.json("dashboard", "--allow-actions"), tmp_path, guard) as url:
+        # The browser remembers the password, as after its dialog.
+        window.open(password := f"http://me:pw@{urlsplit(url).netloc}/icon.svg")
+        window.open(url)
+        see(window, "main", "Deploy an app")
+        (tmp_path / "expired").touch()
+        see(window, ".headline", "a proxy has responded with status 401")
+        (tmp_path / "expired").unlink()
+        window.open(password)
+        window.open(url.partition("#")[0])
+        see(window, "main:not(.stale)", "Deploy an app")
+
+
+def test_the_forms_texts_outlast_a_new_session_and_are_discarded_only_on_request(formation):
+    text = "document.querySelector('[name=compose]')?.value"
+    may_leave = "return dispatchEvent(new Event('beforeunload', { cancelable: true }))"
+    with browser() as window:
+        window.open(formation.json("dashboard", "--allow-actions")["url"])
+        choose(window, "Deploy an app")
+        assert window.run(may_leave)
+        fill(window, "compose", SHOP)
+        assert not window.run(may_leave)
+
+        formation("dashboard", "revoke", "--all")
+        see(window, ".notice", "You are not signed in")
+        window.open(formation.json("dashboard", "--allow-actions")["url"])
+        window.run("window.confirm = () => false")
+        choose(window, "Deploy an app")
+        window.wait(f"{text} === arguments[0]", SHOP)
+
+        formation("dashboard", "revoke", "--all")
+        see(window, ".notice", "You are not signed in")
+        first = window.handle()
+        window.open_window(formation.json("dashboard", "--allow-actions")["url"])
+        see(window, "main", "Deploy an app")
+        window.switch_to(first)
+        window.wait(f"{text} === arguments[0]", SHOP)
+
+        window.run("window.confirm = () => true")
+        choose(window, "Apps")
+        choose(window, "Deploy an app")
+        window.wait(f"{text} === ''")
+        assert window.run(may_leave)
 
 
 @needs("rclone")

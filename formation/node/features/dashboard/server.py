@@ -47,6 +47,7 @@ log = structlog.get_logger(__name__)
 HOST = "127.0.0.1"
 # Tried first, so that open pages find the dashboard again. If it is taken, any free port is used.
 PORT = 4790
+SESSION_HEADER = b"formation-session"
 SIGN_IN_SIZE_MAX_BYTES = 1024
 # The largest public Compose files have 100 KB.
 ACTION_SIZE_MAX_BYTES = 512 * 1024
@@ -132,11 +133,11 @@ class Dashboard:
                 await _welcome(send, *await self.sessions.sign_in(ticket.decode("ascii", "replace"), is_tls=is_tls))
             elif (method, path) == ("POST", RESUME_PATH):
                 bookmark = await _read_body(receive, SIGN_IN_SIZE_MAX_BYTES)
-                secret = _bearer(scope) or joined_secret(scope, bookmark.decode("ascii", "replace"))
+                secret = _secret_of(scope) or joined_secret(scope, bookmark.decode("ascii", "replace"))
                 with self.sessions.serving(secret, is_tls=is_tls) as session:
                     await _welcome(send, secret, session)
             elif _NEEDS_SESSION.fullmatch(path):
-                with self.sessions.serving(_bearer(scope), is_tls=is_tls) as session:
+                with self.sessions.serving(_secret_of(scope), is_tls=is_tls) as session:
                     await self._serve(session, scope, receive, send)
             else:
                 await send_file(send, method, path)
@@ -291,9 +292,12 @@ async def _welcome(send: Send, secret: str, session: BrowserSession) -> None:
         await send_json(send, welcome)
 
 
-def _bearer(scope: Scope) -> str:
-    given = [value for name, value in scope["headers"] if name == b"authorization"]
-    return given[0].decode("ascii", "replace").removeprefix("Bearer ") if len(given) == 1 else ""
+def _secret_of(scope: Scope) -> str:
+    """The page leaves `Authorization` to a proxy that asks for its own password. Pages of earlier releases use it."""
+    own = [value for name, value in scope["headers"] if name == SESSION_HEADER]
+    standard = (value for name, value in scope["headers"] if name == b"authorization")
+    given = own or [value.removeprefix(b"Bearer ") for value in standard if value.startswith(b"Bearer ")]
+    return given[0].decode("ascii", "replace") if len(given) == 1 else ""
 
 
 async def _read_body(receive: Receive, size_max_bytes: int) -> bytes:

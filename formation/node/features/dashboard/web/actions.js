@@ -20,6 +20,8 @@ function draftOf(app = "", { compose = "", version = "", variables: names = [] }
 export class Actions {
   /** The texts of the deployment form. They stay in memory only, because they may have secrets. */
   draft = draftOf();
+  /** The texts with which the form has opened. */
+  #opened = this.draft;
   #tasks = [];
   /** Counts this page's own changes. The response to a poll from before one is out of date. */
   #changeCount = 0;
@@ -27,7 +29,8 @@ export class Actions {
   #refusal = null;
   #paint;
   #onEnd;
-  #isStopped = false;
+  /** Identifies the loop that polls. */
+  #polling = null;
   #pollSoon = () => {};
 
   constructor(paint, onEnd) {
@@ -41,7 +44,8 @@ export class Actions {
   }
 
   async keepPolling() {
-    while (!this.#isStopped) {
+    const polling = (this.#polling = Symbol());
+    while (this.#polling === polling) {
       if (!document.hidden && rights().may_act) await this.#poll();
       await new Promise((resolve) => {
         this.#pollSoon = resolve;
@@ -51,7 +55,7 @@ export class Actions {
   }
 
   stop() {
-    this.#isStopped = true;
+    this.#polling = null;
     this.#tasks = [];
   }
 
@@ -74,7 +78,7 @@ export class Actions {
   /** The form's texts are kept until their deployment has succeeded. */
   #leaveOrReturn(task) {
     if (task.id !== this.draft.taskId) return;
-    if (task.result) this.draft = draftOf();
+    if (task.result) this.discardDraft();
     else if (location.hash === pageOf(task)) location.hash = "#/deploy";
     if (task.error) focus(`task-${task.id}`);
   }
@@ -141,9 +145,21 @@ export class Actions {
     focus(section);
   }
 
-  /** Open the deployment form with an app's files, or empty. */
+  /** Whether the form has changes that the node has not stored. */
+  get hasUnsavedTexts() {
+    const textsOf = ({ compose, variables, kept }) => JSON.stringify([compose, variables, kept]);
+    const isDeploying = this.#tasks.some((task) => task.id === this.draft.taskId && task.is_confirmed && !task.error);
+    return !isDeploying && textsOf(this.draft) !== textsOf(this.#opened);
+  }
+
+  discardDraft() {
+    this.draft = this.#opened = draftOf();
+  }
+
+  /** Open the deployment form with an app's files, or empty. Its owner can keep the earlier texts instead. */
   edit(app, files) {
-    this.write(draftOf(app, files));
+    const question = `The form has changes for ${this.draft.app || "a new app"} that are not deployed. Discard them?`;
+    if (!this.hasUnsavedTexts || confirm(question)) this.write((this.#opened = draftOf(app, files)));
     location.hash = "#/deploy";
   }
 

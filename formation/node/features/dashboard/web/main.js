@@ -28,6 +28,8 @@ const EVENTS_SINCE = "1h";
 const page = document.getElementById("page");
 let model = emptyModel();
 let isSignedIn = false;
+/** Ends the loops of the present session. */
+let lifetime = new AbortController();
 /** Shortens the wait before the next poll. */
 let pollSoon = () => {};
 let isPainting = false;
@@ -59,7 +61,7 @@ function paint() {
 
 function staleNotice() {
   const age = model.seenMs ? `This page shows how things were ${duration((Date.now() - model.seenMs) / 1000)} ago. ` : "";
-  const text = model.error?.status ? `The node failed: ${model.error.message}` : model.error ? "No connection to the node" : "Updating…";
+  const text = model.error?.status ? `The request failed: ${model.error.message}` : model.error ? "No connection to the node" : "Updating…";
   return headline({ tone: model.error ? "bad" : "idle", text, hint: `${age}Check the node with formation status` });
 }
 
@@ -104,6 +106,7 @@ function bar(isStale) {
       type: "search",
       hidden: !hasLists,
       placeholder: "Filter  /",
+      value: model.filter,
       "aria-label": "Filter the lists; !text excludes matches",
       oninput: (event) => change({ filter: event.target.value }),
     }),
@@ -138,8 +141,8 @@ function measure(element) {
   }).observe(element);
 }
 
-async function keepPolling() {
-  while (isSignedIn) {
+async function keepPolling(signal) {
+  while (!signal.aborted) {
     if (!document.hidden) await poll();
     await new Promise((resolve) => {
       const timer = setTimeout(resolve, POLL_INTERVAL_MS);
@@ -159,29 +162,29 @@ async function poll() {
     const [overview, status, nodes, vms, state, mesh] = await Promise.all(names.map((name) => get(`v1/${name}`, signal)));
     model = withPoll(model, { overview, status, nodes, vms, state, mesh }, Date.now());
   } catch (error) {
-    if (error.status === 401) return leave();
+    if (error.isSignedOut) return leave();
     model = { ...model, error };
   }
   showFeeds();
   paint();
 }
 
-async function followEvents() {
+async function followEvents(signal) {
   let reader = new EventReader();
-  while (isSignedIn) {
+  while (!signal.aborted) {
     if (document.hidden) await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
     const hiding = new AbortController();
     document.addEventListener("visibilitychange", () => hiding.abort(), { signal: hiding.signal });
     try {
       const since = encodeURIComponent(reader.cursor || EVENTS_SINCE);
-      for await (const bytes of pieces(`v1/events?since=${since}`, hiding.signal)) {
+      for await (const bytes of pieces(`v1/events?since=${since}`, AbortSignal.any([signal, hiding.signal]))) {
         const news = reader.feed(bytes).filter((event) => event.kind !== "gap");
         if (!news.length) continue;
         change({ events: withEvents(model.events, news.map((event) => event.data)) });
         if (!news.every((event) => isRenewal(event.data))) pollSoon();
       }
     } catch (error) {
-      if (error.status === 401) return leave();
+      if (error.isSignedOut) return leave();
       // After a restart the node has a new feed, which may reject this cursor.
       if (error.status === 400) reader.cursor = "";
     }
@@ -194,6 +197,7 @@ async function followEvents() {
 async function endSession() {
   try {
     await post("sign-out");
+    actions.discardDraft();
     leave();
   } catch (error) {
     change({ error });
@@ -202,10 +206,15 @@ async function endSession() {
 
 function leave() {
   signOut();
+  stop();
+  paint();
+}
+
+function stop() {
   isSignedIn = false;
+  lifetime.abort();
   actions.stop();
   showFeeds();
-  paint();
 }
 
 function press(event) {
@@ -223,19 +232,24 @@ function press(event) {
   }
 }
 
+/** Start with the present session, or with a ticket. A reload would lose the form's texts. */
 async function begin() {
-  isSignedIn = await signIn();
-  change({ rights: rights() });
+  stop();
+  const { signal } = (lifetime = new AbortController());
+  const hasSignedIn = await signIn();
+  if (signal.aborted) return;
+  isSignedIn = hasSignedIn;
+  change({ ...emptyModel(), rights: rights() });
   if (!isSignedIn) return;
   actions.keepPolling();
-  keepPolling();
-  followEvents();
+  keepPolling(signal);
+  followEvents(signal);
 }
 
 addEventListener("hashchange", () => {
   if (location.hash.startsWith("#sign-in=")) {
     // A new ticket was opened in the same window.
-    location.reload();
+    begin();
     return;
   }
   scrollTo(0, 0);
@@ -243,7 +257,10 @@ addEventListener("hashchange", () => {
   paint();
 });
 // Another window has signed in or out.
-addEventListener("storage", () => (!isSignedIn && hasSession() ? location.reload() : change({ rights: rights() })));
+addEventListener("storage", () => (!isSignedIn && hasSession() ? begin() : change({ rights: rights() })));
+addEventListener("beforeunload", (event) => {
+  if (actions.hasUnsavedTexts) event.preventDefault();
+});
 addEventListener("keydown", press);
 document.addEventListener("visibilitychange", () => {
   showFeeds();

@@ -56,7 +56,7 @@ export class VmFeed {
       } catch (error) {
         if (signal.aborted) return;
         this[what].note = noteOf(error);
-        if (error.status === 401) return;
+        if (error.isSignedOut) return;
         // The console permit has expired: fall back to the log.
         if (error.status === 403 && this[what].isConsole) dropConsoles();
       }

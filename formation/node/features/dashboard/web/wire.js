@@ -3,6 +3,8 @@
 // The session is sent as a header, and all windows share it. Streams are polled, so that no window holds a connection; see feeds.py.
 
 const KEY = "formation-session";
+// `Authorization` would replace the password of a proxy. A browser sends this one on after a redirect, so none is followed.
+const HEADER = "formation-session";
 const RIGHTS_KEY = "formation-rights";
 // With a cookie, this part of the address restores a session that the browser has deleted. See bookmarks.py.
 const BOOKMARK_KEY = "device";
@@ -15,9 +17,14 @@ const FEED_IDLE_MS = 500;
 const FEED_TIMEOUT_MS = 30_000;
 
 export class ApiError extends Error {
-  constructor(status, { code = "failed", detail = "the request failed", hint = "" } = {}) {
+  constructor(status, { code = "proxy", detail = `a proxy has responded with status ${status}`, hint = "reload the page" } = {}) {
     super(detail);
     Object.assign(this, { status, code, hint });
+  }
+
+  /** A proxy in front of the node may ask for its own sign-in, which does not end the session. */
+  get isSignedOut() {
+    return this.status === 401 && this.code === "denied";
   }
 }
 
@@ -48,7 +55,7 @@ export function hasSession() {
 
 /** Return a session and its rights, or null if the node gives none. Its bookmark goes into the page's address. */
 async function askForSession(path, options) {
-  const response = await fetch(path, { method: "POST", ...options }).catch(() => null);
+  const response = await fetch(path, { method: "POST", redirect: "error", ...options }).catch(() => null);
   if (!response?.ok) return null;
   const { bookmark, ...answer } = await response.json();
   if (bookmark) history.replaceState(null, "", `?${BOOKMARK_KEY}=${bookmark}${location.hash}`);
@@ -76,21 +83,21 @@ export function dropConsoles() {
 }
 
 function authorization() {
-  return { authorization: `Bearer ${storage.getItem(KEY)}` };
+  return { [HEADER]: storage.getItem(KEY) };
 }
 
 async function request(path, signal, more = {}) {
   const headers = authorization();
   let response;
   try {
-    response = await fetch(path, { headers, signal, cache: "no-store", ...more });
+    response = await fetch(path, { headers, signal, cache: "no-store", redirect: "error", ...more });
   } catch (error) {
     if (signal?.aborted) throw error;
     throw new ApiError(0, { code: "unavailable", detail: "cannot reach the node", hint: "check it with formation status" });
   }
   if (response.ok) return response;
   // Another window has signed in again meanwhile.
-  if (response.status === 401 && hasSession() && headers.authorization !== authorization().authorization) return request(path, signal, more);
+  if (response.status === 401 && hasSession() && headers[HEADER] !== storage.getItem(KEY)) return request(path, signal, more);
   throw new ApiError(response.status, await response.json().catch(() => ({})));
 }
 
