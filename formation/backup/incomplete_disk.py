@@ -23,15 +23,19 @@ import struct
 import threading
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+from formation.backup.masks import Masks, blocks_in, has_block
 from formation.backup.objects import SLOT_COUNT
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.backup.store import write_at
 from formation.core.errors import HostError
 from formation.core.files.extents import allocate
 
+RECORDS_FOLDER = "live-restores"
+"""Subdirectory of the VM manager's data directory, with a record for each incomplete disk."""
 ID_SIZE_BYTES = 16
 _MAGIC = b"formation-missing"
 _FOOTER = struct.Struct(f">{len(_MAGIC)}s{ID_SIZE_BYTES}sQ")
@@ -64,6 +68,23 @@ class Trailer(NamedTuple):
     def footer_at(self) -> int:
         """The offset after the last mask."""
         return self.masks_at + _MASK.size * -(-self.size_bytes // (SLOT_COUNT * BLOCK_SIZE_BYTES))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UnreadDisk:
+    """In a capture, the `DiskSource` of an incomplete disk that no guest has. Only its restore knows which blocks to read."""
+
+    name: str
+    size_bytes: int
+    is_incremental: bool = False
+
+    def blocks(self) -> Iterator[int]:
+        """Raise `IncompleteDiskError`."""
+        raise still_restoring(self.name)
+
+    def read(self, block: int) -> bytes:
+        """Raise `IncompleteDiskError`."""
+        raise still_restoring(self.name)
 
 
 def read_trailer(fd: int) -> Trailer | None:
@@ -144,6 +165,10 @@ class IncompleteDisk:
         self.fd = -1
         self._close_once()
 
+    def listed(self) -> Masks:
+        """Return the blocks that the trailer lists. No guest has written to them. Does no I/O."""
+        return dict(self._listed)
+
     def missing_leaves(self) -> list[int]:
         """Return the leaves that lack a block. Does no I/O."""
         return [leaf for leaf, mask in self._missing.items() if mask]
@@ -199,18 +224,17 @@ class IncompleteDisk:
 
 
 def _among(masks: Mapping[int, int], blocks: Iterable[int]) -> list[int]:
-    return [block for block in blocks if masks.get(block // SLOT_COUNT, 0) >> block % SLOT_COUNT & 1]
+    return [block for block in blocks if has_block(masks, block)]
 
 
 def _runs(masks: Mapping[int, int]) -> Iterator[range]:
     """Yield the ranges of consecutive blocks whose bits are set."""
     start = stop = 0
-    for leaf, mask in masks.items():
-        for block in (leaf * SLOT_COUNT + slot for slot in range(SLOT_COUNT) if mask >> slot & 1):
-            if block != stop:
-                if start < stop:
-                    yield range(start, stop)
-                start = block
-            stop = block + 1
+    for block in blocks_in(masks):
+        if block != stop:
+            if start < stop:
+                yield range(start, stop)
+            start = block
+        stop = block + 1
     if start < stop:
         yield range(start, stop)

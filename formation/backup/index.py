@@ -12,7 +12,7 @@ from formation.backup.cipher import DIGEST_SIZE_BYTES, KEY_ID_SIZE_BYTES, Cipher
 from formation.backup.objects import DISK_COUNT_MAX, LEAF_LEVEL, ROOT, ROOT_PAYLOAD_SIZE_MAX_BYTES, TOP, Position
 from formation.backup.tree import Pages
 from formation.core import codec
-from formation.core.errors import DecodeError, UsageError
+from formation.core.errors import DecodeError, NotFoundError, UsageError
 from formation.core.spec import DISK_GIB_MAX
 
 DISK_SIZE_MAX_BYTES = DISK_GIB_MAX << 30
@@ -90,6 +90,13 @@ def decrypt_root(cipher: Cipher, data: bytes) -> Root:
         for slot, disk in enumerate(record.disks)
     )
     return Root(tuple(disks), record.attachment)
+
+
+def find_disk(store: Pages, cipher: Cipher, root: bytes, name: str) -> Disk:
+    """Return a disk of a point. Raises `NotFoundError` or `DecodeError`."""
+    if (disk := decrypt_root(cipher, store.get(root)).disk(name)) is None:
+        raise NotFoundError(f"the backup has no disk named {name!r}")
+    return disk
 
 
 def _decode_root(payload: bytes) -> _RootRecord:

@@ -11,10 +11,10 @@ from pathlib import Path
 
 from formation.backup.cipher import Cipher
 from formation.backup.ext4.lost import LostRanges
-from formation.backup.index import Entry, read_page
+from formation.backup.index import Entry, find_disk, read_page
 from formation.backup.keyring import Keyring
 from formation.backup.objects import LEAF_LEVEL, SLOT_COUNT, TOP, Position, object_id
-from formation.backup.reader import decrypt_block, find_disk
+from formation.backup.reader import decrypt_block
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.backup.store import storage_errors, write_at
 from formation.core.errors import DecodeError, NotFoundError

@@ -10,13 +10,13 @@ from typing import NamedTuple
 
 from formation.backup.cipher import Cipher
 from formation.backup.ext4.lost import LostRanges
-from formation.backup.index import Disk, Entry, decrypt_root, read_page
+from formation.backup.index import Disk, Entry, decrypt_root, find_disk, read_page
 from formation.backup.keyring import Keyring
 from formation.backup.objects import BLOCK, LEAF_LEVEL, SLOT_BITS, SLOT_COUNT, TOP, Position, decode_header
 from formation.backup.parallel import map_in_threads
 from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK
 from formation.backup.store import start_writeback, storage_errors, write_at
-from formation.backup.tree import ObjectSource, Pages
+from formation.backup.tree import ObjectSource
 from formation.backup.writer import Progress
 from formation.core.errors import DecodeError, NotFoundError
 from formation.core.files.atomic_write import sync_directory
@@ -70,13 +70,6 @@ def count_data(store: ObjectSource, keyring: Keyring, root: bytes, name: str) ->
 def verify_object(data: bytes, cipher: Cipher) -> None:
     """Check that the cipher authenticates and decrypts one object of any kind, or raise `DecodeError`."""
     cipher.decrypt(data, decode_header(data).position)
-
-
-def find_disk(store: Pages, cipher: Cipher, root: bytes, name: str) -> Disk:
-    """Return a disk of a point. Raises `NotFoundError` or `DecodeError`."""
-    if (disk := decrypt_root(cipher, store.get(root)).disk(name)) is None:
-        raise NotFoundError(f"the backup has no disk named {name!r}")
-    return disk
 
 
 def decrypt_block(cipher: Cipher, data: bytes, entry: Entry) -> bytes:

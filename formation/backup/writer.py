@@ -13,8 +13,9 @@ from contextlib import closing
 from typing import NamedTuple
 
 from formation.backup.cipher import Cipher
-from formation.backup.index import Disk, Entry, Root, decrypt_root, encrypt_page, encrypt_root, read_page
+from formation.backup.index import Disk, Entry, Root, decrypt_root, encrypt_page, encrypt_root, find_disk, read_page
 from formation.backup.keyring import Keyring
+from formation.backup.masks import Masks, has_block
 from formation.backup.objects import BLOCK, LEAF_LEVEL, SLOT_BITS, SLOT_COUNT, TOP, TOP_LEVEL, Position
 from formation.backup.parallel import AHEAD_COUNT, map_in_threads
 from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK, DiskSource
@@ -35,9 +36,24 @@ class WrittenPoint(NamedTuple):
     """The part of `size_bytes` that differs from the base."""
 
 
+class Untouched(NamedTuple):
+    """Blocks of a disk that are known to be as in a disk of another point, whose index is in the store."""
+
+    root: bytes
+    name: str
+    masks: Masks
+
+
 class _Leaf(NamedTuple):
     number: int
     entry: Entry | None
+
+
+class _LeafTask(NamedTuple):
+    position: Position
+    old_entry: Entry | None
+    untouched_entry: Entry | None
+    blocks: list[int]
 
 
 def write_point(
@@ -49,6 +65,7 @@ def write_point(
     attachment: bytes,
     progress: Progress | None = None,
     repair: bool = False,
+    untouched: Mapping[str, Untouched] | None = None,
 ) -> WrittenPoint:
     """Store the disks as a point, durably. The root is `base` if nothing changed, even after a key rotation.
 
@@ -57,13 +74,14 @@ def write_point(
       progress: receives the position within the disks and their total size.
       repair: also store the unchanged blocks that are read and that the store lacks, under their original keys. With disks
         that are not incremental, the store then has the whole point.
+      untouched: by disk, the blocks that are not read. The point gets their objects, which the store need not have.
 
     Raises:
       NotFoundError, DecodeError: the base's index is incomplete or unreadable. Capture the whole disks and pass no base.
       ConflictError: an incremental disk does not continue a disk of the base. The remedy is the same.
       HostError: a disk cannot be read, or the store cannot be written (`DiskFullError`).
     """
-    writer = PointWriter(store, keyring, disks, base=base, attachment=attachment, repair=repair)
+    writer = PointWriter(store, keyring, disks, base=base, attachment=attachment, repair=repair, untouched=untouched)
     with closing(writer.read_disks()) as positions:
         for done_bytes in positions:
             if progress is not None:
@@ -90,6 +108,7 @@ class PointWriter:
         repair: bool,
         earlier: Mapping[str, Disk] | None = None,
         inherited: Keyring | None = None,
+        untouched: Mapping[str, Untouched] | None = None,
     ) -> None:
         self.total_bytes = sum(disk.size_bytes for disk in disks)
         self.disks: list[Disk] = []
@@ -100,7 +119,10 @@ class PointWriter:
         self._base_data = b"" if base is None else store.get(base)
         self._old = decrypt_root(self._cipher, self._base_data) if self._base_data else Root((), b"")
         bases = {**(earlier or {}), **{disk.name: disk for disk in self._old.disks}}
-        self._writers = [_DiskWriter(store, self._cipher, disk, bases.get(disk.name), repair=repair) for disk in disks]
+        self._writers = [
+            _DiskWriter(store, self._cipher, disk, bases.get(disk.name), (untouched or {}).get(disk.name), repair=repair)
+            for disk in disks
+        ]
 
     def read_disks(self, ahead_count: int = AHEAD_COUNT) -> Generator[int, None, None]:
         """Store all but the root, and yield the position within the disks after each leaf page. The caller must close it.
@@ -150,11 +172,22 @@ class _BaseIndex:
 
 
 class _DiskWriter:
-    def __init__(self, store: ObjectSink, cipher: Cipher, source: DiskSource, base: Disk | None, *, repair: bool) -> None:
+    def __init__(
+        self,
+        store: ObjectSink,
+        cipher: Cipher,
+        source: DiskSource,
+        base: Disk | None,
+        untouched: Untouched | None,
+        *,
+        repair: bool,
+    ) -> None:
         if source.is_incremental and (base is None or base.size_bytes > source.size_bytes):
             raise ConflictError(f"cannot copy only the changes of disk {source.name}: the base point does not have that disk")
         self._store, self._cipher, self._source, self._repair = store, cipher, source, repair
         self._base_top = base.top if base else None
+        self._untouched_top = find_disk(store, cipher, untouched.root, untouched.name).top if untouched else None
+        self._untouched_masks = untouched.masks if untouched else {}
         self._lock = threading.Lock()
         self.new_bytes = 0
 
@@ -167,11 +200,12 @@ class _DiskWriter:
         top = self._write_page(TOP, iter(leaves), _BaseIndex(self._store, self._cipher, self._base_top))
         return Disk(self._source.name, self._source.size_bytes, top)
 
-    def _leaves_to_read(self) -> Iterator[tuple[Position, Entry | None, list[int]]]:
+    def _leaves_to_read(self) -> Iterator[_LeafTask]:
         base = _BaseIndex(self._store, self._cipher, self._base_top)
+        untouched = _BaseIndex(self._store, self._cipher, self._untouched_top)
         for number, blocks in itertools.groupby(self._checked_blocks(), lambda block: block >> SLOT_BITS):
             position = Position(LEAF_LEVEL, number)
-            yield position, base.entry(position), list(blocks)
+            yield _LeafTask(position, base.entry(position), untouched.entry(position), list(blocks))
 
     def _checked_blocks(self) -> Iterator[int]:
         previous = -1
@@ -192,12 +226,15 @@ class _DiskWriter:
             new[slot] = self._write_page(position.child(slot), group, base)
         return self._store_page(position, new, old, old_entry)
 
-    def _write_leaf(self, task: tuple[Position, Entry | None, list[int]]) -> _Leaf:
-        position, old_entry, blocks = task
+    def _write_leaf(self, task: _LeafTask) -> _Leaf:
+        position, old_entry, untouched_entry, blocks = task
         old = read_page(self._store, self._cipher, position, old_entry)
+        untouched = read_page(self._store, self._cipher, position, untouched_entry)
         new: dict[int, Entry | None] = dict(old) if self._source.is_incremental else {}
         for block in blocks:
-            new[block % SLOT_COUNT] = self._write_block(block, old.get(block % SLOT_COUNT))
+            slot = block % SLOT_COUNT
+            is_untouched = has_block(self._untouched_masks, block)
+            new[slot] = untouched.get(slot) if is_untouched else self._write_block(block, old.get(slot))
         return _Leaf(position.number, self._store_page(position, new, old, old_entry))
 
     def _write_block(self, block: int, old: Entry | None) -> Entry | None:

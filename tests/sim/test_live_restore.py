@@ -5,14 +5,15 @@ from collections import Counter
 import pytest
 import trio
 
+from formation.backup.incomplete_disk import IncompleteDisk
 from formation.core.errors import ConflictError
 from formation.core.event import SnapshotWished, VolumeGrown
 from formation.core.spec import GROWING_DISK_GIB
 from formation.core.units import GIB
 from formation.node.features.cluster import proposer
+from formation.state.machine.cluster.features import Features
 from formation.vmm.copies import restorer
 from formation.vmm.disks.live_restore.blocks import Blocks
-from formation.vmm.disks.live_restore.service import LiveRestores
 from tests.sim.command_line import CommandLine
 from tests.sim.nodes.app_backups import restore, rows_of
 from tests.sim.nodes.early_start import BLOCK_COUNT, BLOCK_S, incomplete_files, start_early
@@ -83,6 +84,16 @@ class Scene:
         await self.world.boot_machines(index)
         await until(lambda: index in self.world.running)
 
+    async def copied_during_transfer(self):
+        """Wait until another node has what the guest has written so far."""
+        now_ms = self.node.vmm.copies.context.now_ms()
+
+        def is_copied():
+            return self.copies().state == "current" and self.copies().taken_ms > now_ms
+
+        await until(lambda: is_copied() or not incomplete_files(self.world))
+        assert incomplete_files(self.world), "the point has waited for the transfer"
+
     async def completed(self):
         await until(lambda: not incomplete_files(self.world))
 
@@ -144,31 +155,92 @@ async def fail_over(scene):
     def is_complete():
         if not incomplete_files(world):
             return True
-        assert (scene.backups.last_number, scene.copies().state == "current") == (number, False)
+        assert scene.backups.last_number > number or scene.copies().state != "current"
         progress.add(scene.copies().done_bytes)
         return False
 
     await until(is_complete)
     assert len(progress) > 2
-    await until(lambda: scene.copies().state == "current")
-    assert (scene.copies().point > number, scene.copies().activity) == (True, "")
+    await until(lambda: (scene.copies().state, scene.copies().activity) == ("current", ""))
+    assert scene.copies().point > number
     assert scene.saved | written <= rows_of(world)
 
 
 @pytest.mark.parametrize("vm", ["shared", pytest.param("own", marks=deep)])
-def test_a_failover_serves_at_once_and_is_copied_only_when_it_is_complete(vm):
+def test_a_failover_serves_at_once_and_its_transfer_outlasts_a_restart(vm):
     play(fail_over, vm=vm, failover="30s")
 
 
+async def lose_the_machine_during_its_transfer(scene):
+    world, third, standby = scene.world, scene.third, scene.holder
+    await scene.recover(third)
+    written = await more_rows(world)
+    await scene.copied_during_transfer()
+    await world.cut_power(third)
+    await until(lambda: any(each.index != third and each.model.is_healthy for each in world.processes("db")))
+    assert scene.saved | written <= rows_of(world)
+    with trio.move_on_after(WAIT_S_MAX):
+        while any(f"n{third}" not in path.parts for path in incomplete_files(world)):  # noqa: ASYNC110 - no event
+            await trio.sleep(1)
+        return
+    world.checks.fail("empty", f"the point that n{standby} got is not whole")
+
+
+@pytest.mark.parametrize("vm", ["shared", pytest.param("own", marks=deep)])
+def test_the_writes_after_an_early_start_survive_the_loss_of_the_machine(vm):
+    play(lose_the_machine_during_its_transfer, vm=vm, failover="30s")
+
+
 @deep
-@pytest.mark.xfail(strict=True, reason="no point can be taken of an incomplete disk")
-def test_the_writes_after_an_early_start_get_a_copy_during_the_transfer():
+def test_the_checks_find_a_point_that_lacks_the_missing_blocks():
+    with pytest.raises(AssertionError, match="is not whole"):
+        play(
+            lose_the_machine_during_its_transfer,
+            failover="30s",
+            mutation=lambda patch: patch.setattr(IncompleteDisk, "listed", lambda _: {}),
+        )
+
+
+@deep
+def test_a_restored_root_is_copied_during_the_transfer_of_its_volume():
+    async def story(scene):
+        world, point = scene.world, scene.backups.points[-1]
+        world.checks.allow_restore("db", scene.vm_id, point.root)
+        await more_rows(world)
+        await scene.do(lambda cloud: cloud.backups.take_point(scene.vm_id))
+        await scene.do(lambda cloud: cloud.vms.get(f"{APP}-db").stop().wait("stopped"))
+        number = scene.backups.last_number
+        await scene.do(lambda cloud: cloud.vms.get(f"{APP}-db").recover(point=point.number))
+        await scene.started_early(scene.home)
+        assert scene.backups.last_number > number
+
+    play(story)
+
+
+@deep
+def test_a_backup_that_waits_for_the_transfer_does_not_hold_up_the_copies():
     async def story(scene):
         await scene.recover(scene.third)
-        number = scene.backups.last_number
-        await more_rows(scene.world)
-        await until(lambda: scene.backups.last_number > number or not incomplete_files(scene.world))
-        assert incomplete_files(scene.world), "the first point has waited for the transfer"
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(scene.do, lambda cloud: cloud.backups.take_point(scene.vm_id))
+            await trio.sleep(2)
+            await more_rows(scene.world)
+            await scene.copied_during_transfer()
+
+    play(story)
+
+
+@deep
+@pytest.mark.xfail(strict=True, reason="a point cannot refer to the objects of a backup target or of another VM's set")
+def test_the_writes_after_the_restore_of_an_app_get_a_copy_during_the_transfer():
+    async def story(scene):
+        await scene.do(lambda cloud: cloud.apps.backup(APP))
+        scene.world.checks.allow_restore("db", scene.vm_id, scene.backups.points[-1].root)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(scene.do, lambda cloud: restore(scene.world, cloud))
+            await until(lambda: incomplete_files(scene.world) and scene.world.processes("db"))
+            scene.vm_id = scene.world.processes("db")[0].vm.vm_id
+            await scene.copied_during_transfer()
 
     play(story)
 
@@ -188,12 +260,6 @@ def test_a_failover_during_the_restore_of_a_service_does_not_bring_back_the_repl
         assert rows_of(world) & (scene.saved | replaced) == scene.saved
 
     play(story, failover="30s")
-
-
-@deep
-def test_the_checks_find_a_point_of_an_incomplete_disk():
-    with pytest.raises(AssertionError, match=r"an incomplete disk .* was captured"):
-        play(fail_over, failover="30s", mutation=lambda patch: patch.setattr(LiveRestores, "progress", lambda *_: None))
 
 
 def test_a_clone_keeps_its_point_through_kills_and_reports_an_unreachable_holder():
@@ -247,7 +313,12 @@ def test_nothing_starts_early_while_the_cluster_cannot_keep_the_point():
         await scene.do(lambda cloud: cloud.backups.remove(scene.vm_id))
         assert not incomplete_files(world)
 
-    play(story, vm="own", mutation=lambda patch: patch.setattr(proposer, "RECORDED_LEVELS", ("0.3.0",)))
+    def keep_level(patch):
+        patch.setattr(proposer, "RECORDED_LEVELS", ("0.3.0",))
+        # An event of a later release raises the level too.
+        patch.setattr(Features, "record", lambda features, _, record=Features.record: record(features, "0.3.0"))
+
+    play(story, vm="own", mutation=keep_level)
 
 
 @deep

@@ -514,8 +514,8 @@ def test_the_restore_of_a_root_ends_with_a_point_before_its_service_starts(monke
     async def story(shop):
         running_at_points = []
 
-        async def copy_now(copier, vm_id, copy_now=Copier.copy_now):
-            point = await copy_now(copier, vm_id)
+        async def copy_now(copier, vm_id, copy_now=Copier.copy_now, **options):
+            point = await copy_now(copier, vm_id, **options)
             running_at_points.append(shop.world.processes("db"))
             return point
 

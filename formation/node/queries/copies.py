@@ -86,9 +86,8 @@ def summarise_copies(
     elif policy is None:
         state, cause = CopyState.UNSET, "copies were never turned on"
         fix = f"formation vm update {name} --copies 1, or accept it with --copies 0"
-    elif status.activity == RESTORING and not is_runner_away:
-        # The guest may already be writing, and no point can be taken of an incomplete disk.
-        state, cause, fix = CopyState.STARTING, "new writes are copied once its disks have been restored", ""
+    elif status.activity == RESTORING and not is_runner_away and not _follows_writes(vm, good, head):
+        state, cause, fix = CopyState.STARTING, "new writes are copied at the latest once its disks have been restored", ""
     elif good is None:
         if not head and (not runner or (vm.status.has is None and not status.activity)):
             state, cause, fix = CopyState.EMPTY, "the VM has no disks yet", ""
@@ -135,6 +134,12 @@ def summarise_copies(
         point_count=len(points),
         named_count=sum(bool(point.name) for point in points),
     )
+
+
+def _follows_writes(vm: VmRecord, good: Point | None, head: int) -> bool:
+    """Whether a VM that has started early is being copied. The point from which it started lacks its guest's writes."""
+    is_own = good is not None and vm.placement is not None and (good.number, good.fence) == (head, vm.placement.fence)
+    return is_own and not vm.status.copy.behind_since_ms
 
 
 def _others(nodes: Iterable[str], runner: str, is_live: Callable[[str], bool]) -> tuple[str, ...]:

@@ -58,7 +58,12 @@ class CopyContext(StoreContext):
     cordon: Callable[[], Cordon]
     disk_violation: Callable[[str, int], str]
     """Why this node's sharing policy does not let an account store this many more MiB; empty if it does."""
-    check_disks: Callable[[VmRecord], Awaitable[None]]
-    """Waits for a local VM's disks to be complete. Raises `HostError` if one is stuck, missing or damaged."""
+    check_integrity: Callable[[VmRecord], Awaitable[None]]
+    """Raises `HostError` if one of a local VM's disks is missing or damaged."""
     rate_bytes_per_s: int = 0
     """The bandwidth limit of background transfers in each direction; 0: unlimited."""
+
+    async def check_disks(self, record: VmRecord) -> None:
+        """Wait for a local VM's disks to be complete. Raises `HostError` if one is stuck, missing or damaged."""
+        await self.live.wait(self.live.disks_of(record.vm_id))
+        await self.check_integrity(record)

@@ -54,10 +54,6 @@ class DiskIntegrity:
             name = min(lost, key=lambda one: (one == ROOT_DISK, one))
             raise HostError(f"{self._subject(name, MISSING_ON)}; {self._fix(record, name)}; or put {_path(record, name)} back")
 
-    async def await_complete(self, record: VmRecord) -> None:
-        """Wait until none of a VM's disks is still being restored."""
-        await self.live.wait(self.live.disks_of(record.vm_id))
-
     async def await_usable(self, record: VmRecord, names: Collection[str], *, starts_early: bool) -> None:
         """Wait for those of the disks that are still being restored, and that a guest cannot use like that."""
         await self.live.wait(self.needed_whole(record, names))

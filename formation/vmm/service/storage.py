@@ -124,7 +124,7 @@ class Storage:
             free=self.capacity.free,
             cordon=basis.cordon.current,
             disk_violation=self.capacity.disk_violation,
-            check_disks=self._check_disks,
+            check_integrity=lambda record: self.integrity.check(record, disks_of(record.spec)),
             rate_bytes_per_s=basis.copy_rate_bytes_per_s,
         )
 
@@ -155,10 +155,6 @@ class Storage:
 
     def _capture(self, vm_id: str) -> AbstractAsyncContextManager[Capture]:
         return self.copies.copier.captures.for_backup(vm_id, Participant(), "")
-
-    async def _check_disks(self, record: VmRecord) -> None:
-        await self.integrity.await_complete(record)
-        await self.integrity.check(record, disks_of(record.spec))
 
     async def _restore_volume(self, record: VmRecord, point: PointRef, folder: Path, name: str) -> None:
         # The state keeps a named volume's point until the next one, but releases that of another volume at once.

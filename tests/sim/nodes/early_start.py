@@ -6,13 +6,15 @@ disks, and arrives at once. The other blocks are white space, and each takes `BL
 
 import json
 import shutil
+from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import trio
 
-from formation.backup.incomplete_disk import still_restoring, trailer_of
+from formation.backup.incomplete_disk import UnreadDisk, still_restoring, trailer_of
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.core.units import GIB
+from formation.testing.hypervisor import FakeDisk
 from formation.vmm.disks import integrity
 from formation.vmm.disks.live_restore import fill, service
 from formation.vmm.disks.live_restore.blocks import Blocks
@@ -135,9 +137,25 @@ class EarlyHypervisor(Hypervisor):
         sent = self.cluster.worlds[self.cluster.holder(request.vm_id)].disks.get(request.vm_id, ())
         return await super().receive_vm(replace(request, volumes=tuple(one for one in request.volumes if one.name in sent)))
 
-    def capture(self, vm_id, *, since):
-        self.check_whole(vm_id, "captured")
-        return super().capture(vm_id, since=since)
+    def follow_restores(self, need):
+        self._need = need
+
+    @asynccontextmanager
+    async def capture(self, vm_id, *, since):
+        """As with a real hypervisor, an incomplete disk has only the blocks that are in its file."""
+        trailers = {name: trailer for name in self.volumes(vm_id) if (trailer := trailer_of(self._path(vm_id, name)))}
+        for trailer in trailers.values() if vm_id in self.world.processes else ():
+            await self._need(trailer.restore_id, 0, BLOCK_SIZE_BYTES, True)
+        async with super().capture(vm_id, since=since) as capture:
+            if trailers:
+                self.write_back(vm_id)
+            disks = [self._as_in_file(vm_id, disk) if disk.name in trailers else disk for disk in capture.disks]
+            yield replace(capture, disks=disks)
+
+    def _as_in_file(self, vm_id, disk):
+        if vm_id not in self.world.processes:
+            return UnreadDisk(name=disk.name, size_bytes=disk.size_bytes)
+        return FakeDisk(disk.name, self._path(vm_id, disk.name).read_bytes()[: disk.size_bytes])
 
     def _clear(self, vm_id):
         super()._clear(vm_id)

@@ -25,6 +25,7 @@ from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.keys import Keys
 from formation.vmm.copies.runner.bases import BASES_FOLDER, Bases, Origin
 from formation.vmm.copies.runner.captures import Captures, Participant
+from formation.vmm.copies.runner.early_capture import prevents_points
 from formation.vmm.copies.runner.job import CopierStatistics, CopyJob, Parts
 from formation.vmm.copies.runner.progress import CopyReporter
 from formation.vmm.copies.runner.staging import Base, Stager
@@ -104,7 +105,9 @@ class Copier:
                 entry.job.fail_requests()
             self._entries.clear()
 
-    async def copy_now(self, vm_id: str, *, also_to: NodeId | None = None, participant: Participant | None = None) -> PointRef:
+    async def copy_now(
+        self, vm_id: str, *, also_to: NodeId | None = None, participant: Participant | None = None, awaits_data: bool = True
+    ) -> PointRef:
         """Return a final point with the present content of a local VM's disks; the head, if nothing has changed.
 
         The VM may be stopped or suspended, and needs no policy. The caller sets the timeout.
@@ -112,6 +115,7 @@ class Copier:
         Args:
           also_to: a node that must have the point too.
           participant: receives any warning, and ties the point to those of other VMs.
+          awaits_data: first wait for disks that are being restored. The automatic points go on meanwhile.
 
         Raises:
           ConflictError: the VM's current disks are not on this node.
@@ -119,6 +123,9 @@ class Copier:
           QuorumError: the cluster has no quorum.
           FormationError: the disks cannot be read, or no holder takes the point.
         """
+        self.local_record(vm_id)
+        if awaits_data and self.context.live.progress_of(vm_id) is not None:
+            await self.context.live.wait(self.context.live.disks_of(vm_id))
         return await self._entry(self.local_record(vm_id)).job.take_point(also_to, participant or Participant())
 
     async def copy_restored(self, vm_id: str) -> None:
@@ -132,10 +139,10 @@ class Copier:
         if record is None or backups is None or not is_automatic(record.spec.copies):
             return
         has_copy_elsewhere = any(holder != self.context.node_id for point in backups.points for holder in point.holders)
-        if not has_copy_elsewhere or self.context.live.progress_of(vm_id) is not None:
+        if not has_copy_elsewhere or prevents_points(self.context.live, vm_id):
             return
         with trio.move_on_after(RESTORED_POINT_TIMEOUT_S), suppress(FormationError):
-            await self.copy_now(vm_id)
+            await self.copy_now(vm_id, awaits_data=False)
             return
         log.warning("copy.restore_not_copied", vm_id=vm_id)
 
@@ -223,7 +230,7 @@ class Copier:
         job.fail_requests()
 
     def _is_suspended(self, vm_id: str) -> bool:
-        if vm_id in self._suspensions or self.context.live.progress_of(vm_id) is not None:
+        if vm_id in self._suspensions or prevents_points(self.context.live, vm_id):
             return True
         if (runtime := self.context.runtimes.get(vm_id)) is None:
             return False

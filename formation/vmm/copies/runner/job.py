@@ -16,6 +16,7 @@ from functools import partial
 import structlog
 import trio
 
+from formation.backup.incomplete_disk import IncompleteDiskError
 from formation.backup.keyring import Keyring
 from formation.backup.store import DiskFullError
 from formation.core.errors import ConflictError, DecodeError, FormationError, NotFoundError, QuorumError, UnavailableError
@@ -254,6 +255,11 @@ class CopyJob:
         except CaptureInterruptedError as exc:
             log.debug("copy.interrupted", vm_id=self.vm_id, reason=exc.message)
             self.cadence.note_failure(trio.current_time())
+        except IncompleteDiskError as exc:
+            # The status shows the restore.
+            log.debug("copy.interrupted", vm_id=self.vm_id, reason=exc.message)
+            self.fail_requests(exc)
+            self.cadence.note_failure(trio.current_time())
         except FormationError as exc:
             if self._have_disks_left():
                 log.debug("copy.interrupted", vm_id=self.vm_id, reason=exc.message)
@@ -365,7 +371,9 @@ class CopyJob:
         pending = self._pending
         if pending is not None and (delivery.receipts(pending.root) or self._is_sending(pending, delivery)):
             return False
-        if self._base is not None and not self._is_base_available(delivery):
+        # Reading incomplete disks again would not yield the blocks that the holders lack.
+        is_repairable = self._base is not None and self._context.live.progress_of(self.vm_id) is None
+        if is_repairable and not self._is_base_available(delivery):
             return True
         policy = record.spec.copies
         return not self.requests and policy is not None and trio.current_time() >= self.cadence.due_s(policy.every_s)
@@ -446,7 +454,7 @@ class CopyJob:
             raise
         finally:
             self.reading = None
-        self._is_whole = self._is_whole or base is None or base.is_lost
+        self._is_whole = (self._is_whole or base is None or base.is_lost) and not staged.inherits
         self._base, self._pending, delivery.unserved = staged.base, staged, None
         self.parts.statistics.staged_bytes += staged.new_bytes
         for request in requests:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from itertools import takewhile
@@ -19,13 +19,14 @@ import trio
 from formation.backup.keyring import Keyring
 from formation.backup.source import BLOCK_SIZE_BYTES, DiskSource
 from formation.backup.store import DiskFullError, ObjectStore
-from formation.backup.writer import WrittenPoint, write_point
+from formation.backup.writer import Untouched, WrittenPoint, write_point
 from formation.core.files.space import headroom_bytes
 from formation.core.spec import VmRecord
 from formation.core.spec.architectures import running_image
 from formation.core.units import MIB
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.runner.definitions import attachment_of
+from formation.vmm.copies.runner.early_capture import early_capture
 from formation.vmm.hypervisor.capture import Capture
 
 # VMs that are read at once. More would only compete with the guests for the disk.
@@ -68,6 +69,8 @@ class Staged:
     image: str
     disks: tuple[str, ...]
     is_partial: bool
+    inherits: bool
+    """It has blocks of the point from which a disk is being filled. They too may be only at the holders."""
 
     @property
     def root(self) -> bytes:
@@ -108,9 +111,10 @@ class Stager:
         Raises:
           CaptureInterruptedError: another operation on the VM took precedence.
           ConflictError, DecodeError, NotFoundError: the base cannot be read, or the capture does not continue it.
+          IncompleteDiskError: a disk has to be complete first.
           HostError: the node has no space, or a disk fails.
         """
-        await self._context.check_disks(record)
+        await self._context.check_integrity(record)
         attachment = await attachment_of(self._context, record)
         since, root, is_lost = ("", None, False) if base is None else (base.token, base.root, base.is_lost)
         loan_bytes = 0
@@ -132,24 +136,33 @@ class Stager:
                 trio.from_thread.run(self._pass_turn)
                 turn_ends_s = time.monotonic() + TURN_S
 
-        def write(disks: Sequence[DiskSource]) -> WrittenPoint:
+        def write(disks: Sequence[DiskSource], untouched: Mapping[str, Untouched]) -> WrittenPoint:
             nonlocal turn_ends_s
             turn_ends_s = time.monotonic() + TURN_S
             limited = [_LimitedDisk(disk, budget) for disk in disks]
-            return write_point(store, keyring, limited, base=root, attachment=attachment, progress=on_progress, repair=is_lost)
+            return write_point(
+                store,
+                keyring,
+                limited,
+                base=root,
+                attachment=attachment,
+                progress=on_progress,
+                repair=is_lost,
+                untouched=untouched,
+            )
 
         try:
-            async with capture_since(since) as capture:
+            async with early_capture(self._context.live, record.vm_id, since, capture_since) as (capture, untouched):
                 taken_s = trio.current_time()
                 on_captured(capture)
                 async with self._threads:
                     await self._reading.acquire()
-                    written = await trio.to_thread.run_sync(write, capture.disks, limiter=trio.CapacityLimiter(1))
+                    written = await trio.to_thread.run_sync(write, capture.disks, untouched, limiter=trio.CapacityLimiter(1))
         finally:
             if trio.lowlevel.current_task() in self._reading.statistics().borrowers:
                 self._reading.release()
         # A disk may have failed while the capture waited for its turn.
-        await self._context.check_disks(record)
+        await self._context.check_integrity(record)
         if budget.is_spent and (written.root == root or not budget.block_count):
             raise no_space_error()
         return Staged(
@@ -163,6 +176,7 @@ class Stager:
             image=running_image(record.spec),
             disks=tuple(disk.name for disk in capture.disks),
             is_partial=budget.is_spent,
+            inherits=bool(untouched),
         )
 
     async def _pass_turn(self) -> None:

@@ -9,10 +9,10 @@ import trio
 
 from formation.backup.cipher import Cipher
 from formation.backup.incomplete_disk import IncompleteDisk, blocks_of
-from formation.backup.index import Disk, Entry, read_page, read_slots
+from formation.backup.index import Disk, Entry, find_disk, read_page, read_slots
 from formation.backup.keyring import Keyring
 from formation.backup.objects import LEAF_LEVEL, SLOT_COUNT, TOP, Position
-from formation.backup.reader import decrypt_block, find_disk
+from formation.backup.reader import decrypt_block
 from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.core.errors import DecodeError, NotFoundError
 

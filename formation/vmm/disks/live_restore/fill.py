@@ -20,6 +20,7 @@ from formation.backup.store import start_writeback
 from formation.core.errors import DecodeError, FormationError, HostError, NotFoundError
 from formation.supervision import first_error
 from formation.vmm.disks.live_restore.blocks import Blocks
+from formation.vmm.disks.live_restore.writes import GuestWrites
 
 log = structlog.get_logger(__name__)
 
@@ -52,6 +53,7 @@ class Fill:
         is_starting: Callable[[], bool],
     ) -> None:
         self.disk = disk
+        self.writes = GuestWrites(disk.listed())
         self.error: FormationError | None = None
         """Why blocks are not arriving."""
         self.is_damaged = False
@@ -79,7 +81,9 @@ class Fill:
                     if not self.disk.is_writable(blocks):
                         await trio.to_thread.run_sync(self.disk.commit)
             else:
-                return
+                break
+        if is_write:
+            self.writes.note(blocks)
 
     async def run(self) -> None:
         """Return when the disk is complete, or has been deleted."""

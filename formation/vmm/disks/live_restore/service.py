@@ -19,6 +19,7 @@ import trio
 
 from formation.backup.incomplete_disk import (
     ID_SIZE_BYTES,
+    RECORDS_FOLDER,
     IncompleteDisk,
     IncompleteDiskError,
     Trailer,
@@ -36,11 +37,10 @@ from formation.core.units import MIB
 from formation.supervision import supervise
 from formation.vmm.disks.live_restore.blocks import Blocks, Read
 from formation.vmm.disks.live_restore.fill import Fill
+from formation.vmm.disks.live_restore.writes import GuestWrites
 
 log = structlog.get_logger(__name__)
 
-RECORDS_FOLDER = "live-restores"
-"""Subdirectory of the VM manager's data directory."""
 # Less is restored in a second or two, and damage is then found before anything has started.
 WORTHWHILE_MIN_BYTES = 256 * MIB
 # The superblock and the group descriptors, which the node reads itself.
@@ -85,6 +85,17 @@ class Progress:
     """Why data is not arriving, and the fix; empty if it is."""
     is_damaged: bool
     """A source responds, but lacks a part."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ArrivingDisk:
+    """Where an incomplete disk comes from, and how it differs from that."""
+
+    source: Source
+    root: bytes
+    name: str
+    """The disk's name in the point."""
+    writes: GuestWrites
 
 
 class LiveRestores:
@@ -180,6 +191,15 @@ class LiveRestores:
             return False
         await fill.need(blocks_of(offset, size_bytes), is_write=is_write)
         return True
+
+    def arriving(self, path: Path) -> ArrivingDisk | None:
+        """Describe a file that is being filled; None for any other. Raises `HostError`."""
+        with storage_errors("read", path):
+            trailer = trailer_of(path)
+        if trailer is None or (fill := self._fills.get(trailer.restore_id)) is None:
+            return None
+        record = self._records[trailer.restore_id]
+        return ArrivingDisk(source=record.source, root=record.root, name=record.name, writes=fill.writes)
 
     def disks_of(self, vm_id: str) -> list[Path]:
         """Return the files of a VM's disks."""

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from formation.core.model.copies import STRETCHED, BackupSet, CopyPolicy, CopyState, CopyStatus, CopySummary, Point, PointRef
-from formation.core.spec import Resources, VmPhase, VmStatus, VolumeSpec
+from formation.core.spec import Placement, Resources, VmPhase, VmStatus, VolumeSpec
 from formation.node.features.copies import copies_finding
 from formation.node.queries.copies import summarise_copies
 from tests.unit.vmm.fakes import VM, record
@@ -27,6 +27,7 @@ def summary(
     has_disks: bool = True,
     is_confirmed: bool = True,
     has_quorum: bool = True,
+    fence: tuple[int, int] = (1, 0),
     **more: Any,
 ) -> CopySummary:
     """Summarise a VM on n1. Each point is its age in seconds and its holders; `more` has fields of the spec or the report."""
@@ -40,7 +41,11 @@ def summary(
     )
     head = len(kept) if head is None else head
     return summarise_copies(
-        replace(vm, status=VmStatus(phase=VmPhase.RUNNING, has=has, copy=report)),
+        replace(
+            vm,
+            placement=Placement(node_id="n1", why="", hlc=0, fence=fence, expires_ms=1),
+            status=VmStatus(phase=VmPhase.RUNNING, has=has, copy=report),
+        ),
         BackupSet(set_id=VM, owner="", name="web", points=kept, head=PointRef(VM, head) if head else None),
         runner="n1",
         has_other_node=not is_alone,
@@ -75,6 +80,9 @@ CASES = {
     "first copy": (summary(activity="sending", behind_since_ms=1), "starting", 0, "first copy"),
     "first copy, runner away": (summary(activity="sending", away="n1"), "missing", 0, "its node n1"),
     "restored to an older point": (summary((OLD, "n2"), (FRESH, "n3"), head=1), "current", 1, ""),
+    "started early": (summary((FRESH, "n2"), activity="restoring", fence=(2, 0)), "starting", 1, "new writes"),
+    "copied since an early start": (summary((FRESH, "n2"), activity="restoring"), "current", 1, ""),
+    "behind since an early start": (summary((OLD, "n2"), activity="restoring", behind_since_ms=1), "starting", 1, "new writes"),
     "recovered with empty disks": (summary((FRESH, "n2"), head=0), "starting", 0, "first copy"),
     "never started": (summary(has_disks=False, behind_since_ms=1), "empty", 0, "no disks"),
     "from 0.1.0": (summary(copies=None), "unset", 0, "never turned on"),

@@ -11,6 +11,7 @@ from formation.backup.source import BLOCK_SIZE_BYTES
 from formation.backup.store import ObjectStore
 from formation.testing.hypervisor import FakeDisk
 from formation.vmm.copies.runner import staging
+from formation.vmm.disks.live_restore.service import LiveRestores
 from formation.vmm.hypervisor.capture import Capture
 from tests.unit.vmm.fakes import record
 
@@ -36,7 +37,9 @@ async def test_endless_reads_take_turns_with_a_small_one_and_can_be_cancelled(tm
     async def find_nothing(_record):
         return None
 
-    context = SimpleNamespace(secrets=SimpleNamespace(find=find_nothing), check_disks=find_nothing)
+    context = SimpleNamespace(
+        secrets=SimpleNamespace(find=find_nothing), check_integrity=find_nothing, live=LiveRestores(tmp_path)
+    )
     stager, reading = staging.Stager(context, lambda: 1 << 40), set()
 
     async def stage(vm_id):

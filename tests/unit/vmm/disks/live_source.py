@@ -14,6 +14,7 @@ class Backup:
     def __init__(self, folder, *disks):
         self.store = ObjectStore(folder / "objects")
         self.root = write(self.store, *disks).root
+        self.source = Source("test", b"parameters")
         self.is_away, self.lost, self.delay_s = False, set(), 0.0
 
     async def read(self, ids):
@@ -24,7 +25,7 @@ class Backup:
 
     async def begin(self, live, path, name):
         path.parent.mkdir(parents=True, exist_ok=True)
-        await live.begin(path, Source("test", b"parameters"), self.read, keyring=KEYRING, root=self.root, name=name)
+        await live.begin(path, self.source, self.read, keyring=KEYRING, root=self.root, name=name)
 
     @asynccontextmanager
     async def node(self, data_dir, **options):
@@ -32,11 +33,11 @@ class Backup:
 
         @asynccontextmanager
         async def open_source(parameters):
-            assert parameters == b"parameters"
+            assert parameters == self.source.parameters
             yield self.read
 
         live = LiveRestores(data_dir, **options)
-        live.add_source("test", open_source)
+        live.add_source(self.source.kind, open_source)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(live.run)
             await trio.lowlevel.checkpoint()

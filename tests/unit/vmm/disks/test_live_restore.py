@@ -9,11 +9,10 @@ import pytest
 import trio
 
 from formation.backup import incomplete_disk
-from formation.backup.incomplete_disk import IncompleteDisk, IncompleteDiskError, trailer_of
+from formation.backup.incomplete_disk import RECORDS_FOLDER, IncompleteDisk, IncompleteDiskError, trailer_of
 from formation.backup.objects import children_of
 from formation.backup.source import BLOCK_SIZE_BYTES as BLOCK
 from formation.core.errors import NotFoundError
-from formation.vmm.disks.live_restore.service import RECORDS_FOLDER
 from formation.vmm.hypervisor.process.disk_copy import copy_disks
 from formation.vmm.hypervisor.process.disk_files import DiskFile
 from formation.vmm.hypervisor.process.disk_meter import measure_disks
