@@ -1,6 +1,7 @@
 """Apps that run before their data has arrived, with the real client on whole nodes in virtual time."""
 
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -13,6 +14,7 @@ from formation.core.units import GIB
 from formation.node.features.cluster import proposer
 from formation.state.machine.cluster.features import Features
 from formation.vmm.copies import restorer
+from formation.vmm.copies import service as copy_service
 from formation.vmm.disks.live_restore.blocks import Blocks
 from tests.sim.command_line import CommandLine
 from tests.sim.nodes.app_backups import restore, rows_of
@@ -199,6 +201,22 @@ def test_the_checks_find_a_point_that_lacks_the_missing_blocks():
             failover="30s",
             mutation=lambda patch: patch.setattr(IncompleteDisk, "listed", lambda _: {}),
         )
+
+
+@deep
+def test_a_node_that_stops_names_the_guests_that_stall():
+    warned = []
+
+    async def story(scene):
+        await scene.recover(0)
+        await scene.restart(0)
+        await scene.completed()
+        await scene.restart(0)
+        assert warned == [f"{APP}-db"]
+
+    # The trace omits what a killed node logs.
+    log = SimpleNamespace(warning=lambda _event, **fields: warned.append(fields["vm"]))
+    play(story, vm="own", node_count=1, mutation=lambda patch: patch.setattr(copy_service, "log", log))
 
 
 @deep

@@ -82,6 +82,8 @@ def install(cli: Cli, dry_run: DryRun = False) -> int:
     steps = _install_steps(manager, files, other_pid)
     if any(description == _START for description, _ in steps):
         warn_of_closing_ports(cli)
+        if _has_arriving_data(cli):
+            cli.out.warn("data is still being restored here, and the VMs that use it pause until the node has restarted")
     _perform(cli, steps, is_dry_run=dry_run)
     if dry_run:
         for name in (*UNITS, MOUNTS_FILES[0]):
@@ -113,6 +115,10 @@ def uninstall(cli: Cli, dry_run: DryRun = False) -> int:
         cli.out.remark("formation node install has made no service for this user.")
         return 0
     files = dict.fromkeys(filter(manager.is_ours, service_plan.FILES))
+    if _has_arriving_data(cli):
+        cli.out.warn(
+            "data is still being restored here; the VMs that use it end as in a power cut, and it resumes with the node"
+        )
     _perform(
         cli,
         [
@@ -125,6 +131,12 @@ def uninstall(cli: Cli, dry_run: DryRun = False) -> int:
     if not dry_run:
         cli.out.remark("The node no longer starts at boot. Its settings, keys and data are kept.")
     return 0
+
+
+def _has_arriving_data(cli: Cli) -> bool:
+    from formation.backup.incomplete_disk import RECORDS_FOLDER
+
+    return any(Path(cli.path("node.data_dir"), "vms", RECORDS_FOLDER).glob("*.json"))
 
 
 def _check_systemd(*, hint: str) -> None:

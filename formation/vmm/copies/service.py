@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import structlog
 import trio
 
+from formation.core.own_names import own_name
+from formation.core.spec import Desired
 from formation.supervision import supervise
 from formation.vmm.copies.context import CopyContext
 from formation.vmm.copies.holder import Holder
@@ -15,6 +18,8 @@ from formation.vmm.copies.standby import Standby
 from formation.vmm.copies.stores import Stores
 from formation.vmm.copies.transfer import Transfer
 from formation.vmm.copies.upkeep.service import Upkeep
+
+log = structlog.get_logger(__name__)
 
 
 class Copies:
@@ -34,6 +39,20 @@ class Copies:
 
     async def run(self) -> None:
         """Run until cancelled. Call it after the running VMs have been adopted."""
+        try:
+            await self._run()
+        finally:
+            self._warn_of_waiting_guests()
+
+    def _warn_of_waiting_guests(self) -> None:
+        """Guests outlive their node, but one with an incomplete disk reads and writes it through this process."""
+        for vm_id in self.context.ledger.vm_ids():
+            record = self.context.state.view.vm(vm_id)
+            if record is not None and record.spec.desired is Desired.RUNNING and self.live.progress_of(vm_id) is not None:
+                fix = "start the node again; until then, a shutdown of this machine is a power cut for it"
+                log.warning("vm.stalls_without_node", vm=own_name(record.spec.name), why="its data is still arriving", fix=fix)
+
+    async def _run(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(supervise, "keys of copies", self.keys.run)
             nursery.start_soon(supervise, "restore clean-up", self.restorer.run)
