@@ -194,8 +194,9 @@ def fuzz(session: nox.Session) -> None:
 
     Arguments: seconds per target, then the targets (default: all). Findings are kept in the session's directory.
     """
-    session.install("--quiet", "--require-hashes", "--requirement", "requirements.lock")
-    session.install("--quiet", "--editable", ".[fuzz]")
+    session.install("--quiet", "--no-deps", "--require-hashes", "--requirement", "requirements.lock")
+    extra = nox.project.load_toml("pyproject.toml")["project"]["optional-dependencies"]["fuzz"]
+    session.install("--quiet", "--no-deps", "--editable", ".", *extra)
     limit = f"-max_total_time={session.posargs[0] if session.posargs else FUZZ_S}"
     for target in session.posargs[1:] or FUZZ_TARGETS:
         is_in_guest = target in ("agent", "dns_answers")

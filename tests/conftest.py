@@ -22,6 +22,7 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 
+import formation.p2p.libp2p  # noqa: F401 - some tests import libp2p directly, which fails without the adapter's preparations
 from formation.supervision import FAULT_FILE_VARIABLE
 
 # Loaded here, after pytest-trio, to replace its fixture.

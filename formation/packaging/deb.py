@@ -23,8 +23,9 @@ from formation.packaging.units import PACKAGE_PREFIX, package_texts
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 HOME = PACKAGE_PREFIX.relative_to("/")
-# Extension modules work only with the Python version that built them.
-PYTHON = f"python{sys.version_info[0]}.{sys.version_info[1]}"
+# Extension modules work only with the Python version that built them, which need not be the one that runs this module.
+_INTERPRETER = Path("/usr/bin/python3").resolve()
+PYTHON = _INTERPRETER.name
 DEPENDS = (
     PYTHON,
     "adduser | systemd",
@@ -57,7 +58,7 @@ FILES = {
     "grafana.json": "usr/share/formation/grafana.json",
 }
 SCRIPTS = ("postinst", "prerm", "postrm")
-_PIP = (sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check")
+_PIP = (sys.executable, "-m", "pip", "--python", str(_INTERPRETER), "--quiet", "--disable-pip-version-check")
 # libp2p installs these stray top-level packages, which nothing imports.
 _STRAYS = ("docs", "examples", "interop", "scripts", "stubs", "tests")
 
@@ -95,7 +96,7 @@ def _install_python(tree: Path) -> None:
     for stray in ("bin", *_STRAYS):
         shutil.rmtree(packages / stray, ignore_errors=True)
     (home / "bin").mkdir()
-    (home / "bin" / "python3").symlink_to(f"/usr/bin/{PYTHON}")
+    (home / "bin" / "python3").symlink_to(_INTERPRETER)
     (home / "pyvenv.cfg").write_text("home = /usr/bin\ninclude-system-site-packages = false\n")
     program = tree / "usr/bin/formation"
     program.parent.mkdir(parents=True)
@@ -103,7 +104,7 @@ def _install_python(tree: Path) -> None:
     program.chmod(0o755)
     # Ship bytecode, or the first start would write files that dpkg does not track. It is valid regardless of source mtimes.
     how = ("-q", "-j0", "--invalidation-mode", "unchecked-hash", "-s", str(tree), "-p", "/")
-    _run(sys.executable, "-m", "compileall", *how, str(packages))
+    _run(str(_INTERPRETER), "-m", "compileall", *how, str(packages))
 
 
 def _install_files(tree: Path) -> None:

@@ -20,6 +20,7 @@ from formation.pack.base.apt import DebianSuite
 from noxfile import UV
 from tests.kvm.outer import ROOT, unpack_kernel, with_dependencies
 
+_DEBIAN_PYTHON = Path("/usr/bin/python3.11")
 PYTHON_PACKAGES = "usr/local/lib/python3.11/dist-packages"
 # Increment this when `prepare` should give different output.
 _CACHE_VERSION = 1
@@ -82,15 +83,16 @@ def unpack_debian(cache_dir: Path, root: Path, *names: str, architecture=ARM64) 
 
 def compile_python(*directories: Path, root: Path) -> None:
     """Write the bytecode here if this host has Debian 12's Python, because an emulated machine would need minutes."""
-    if directories and sys.version_info[:2] == (3, 11):
+    if directories and _DEBIAN_PYTHON.exists():
         how = ("-qq", "--invalidation-mode=unchecked-hash", "-x", "/(mypy|mypyc|hypothesis|schemathesis|tests?)/")
-        subprocess.run((sys.executable, "-m", "compileall", *how, "-s", root, "-p", "/", *directories), check=False)
+        subprocess.run((_DEBIAN_PYTHON, "-m", "compileall", *how, "-s", root, "-p", "/", *directories), check=False)
 
 
 def pip_install(*arguments: str | Path, into: Path, env: dict[str, str] | None = None) -> None:
     # Without a cache, a cross-compiled wheel is never taken for one of this host.
     options = ("--quiet", "--disable-pip-version-check", "--root-user-action=ignore", "--no-cache-dir", "--no-compile")
-    command = (sys.executable, "-m", "pip", "install", *options, "--no-deps", "--target", into, *arguments)
+    python = _DEBIAN_PYTHON if _DEBIAN_PYTHON.exists() else sys.executable
+    command = (sys.executable, "-m", "pip", "--python", python, "install", *options, "--no-deps", "--target", into, *arguments)
     subprocess.run(command, env=os.environ | (env or {}), check=True)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -87,6 +88,9 @@ def unpack(commit: str, directory: Path) -> dict[str, str]:
         pytest.skip(NO_HISTORY)
     archive = subprocess.check_output(("git", "archive", commit, "formation"), cwd=ROOT)
     subprocess.run(("tar", "-x", "-C", directory), input=archive, check=True)
+    if sys.version_info >= (3, 14):
+        # The releases need an older Python only for coincurve, which their libp2p imports and never calls.
+        (directory / "coincurve.py").write_text("PublicKey = PrivateKey = None\n")
     return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
 
 

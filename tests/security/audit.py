@@ -14,6 +14,8 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile, TemporaryDirectory
 from typing import Any
 
+from packaging.markers import Marker
+
 from formation import __version__
 
 ROOT = Path(__file__).parents[2]
@@ -22,16 +24,17 @@ CLEAN, FOUND, UNKNOWN = 0, 1, 3
 KNOWN_BAD = {"urllib3": "1.26.0"}
 # The repository is full of digests, public keys and golden bytes, and "secret" is the name of a feature.
 _NOISY_DETECTORS = ("Base64HighEntropyString", "HexHighEntropyString", "KeywordDetector", "IPPublicDetector")
-_PIN = re.compile(r"^([\w.-]+)==(\S+)(?: ; [^\\\n]*[^\\\n ])?((?: \\\n +--hash=sha256:\w{64})*)", re.MULTILINE)
+_PIN = re.compile(r"^([\w.-]+)==(\S+)(?: ; ([^\\\n]*[^\\\n ]))?((?: \\\n +--hash=sha256:\w{64})*)", re.MULTILINE)
 
 Ask = Callable[[Mapping[str, str]], dict[str, list[str]]]
 """Takes versions by package name, and returns advisory ids by name for the packages that the database knows."""
 
 
 def read_lock() -> dict[str, tuple[str, list[str]]]:
-    """Name -> (version, SHA-256 of each file that may be installed)."""
+    """Name -> (version, SHA-256 of each file that may be installed). Of several pins, the one for this machine counts."""
     pins = _PIN.findall((ROOT / "requirements.lock").read_text())
-    return {name: (version, re.findall(r"\w{64}", hashes)) for name, version, hashes in pins}
+    pins.sort(key=lambda pin: not pin[2] or Marker(pin[2]).evaluate())
+    return {name: (version, re.findall(r"\w{64}", hashes)) for name, version, _, hashes in pins}
 
 
 def bill_of_materials() -> dict[str, Any]:

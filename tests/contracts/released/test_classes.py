@@ -20,7 +20,7 @@ def missing(path, members):
         found = resolve_name(path)
     except (ImportError, AttributeError):
         return [path]
-    declared = {name for base in found.__mro__ for name in vars(base).get("__annotations__", ())}
+    declared = {name for base in found.__mro__ for name in inspect.get_annotations(base)}
     constructor = getattr(found.__init__, "__code__", None)
     declared |= set(constructor.co_names if constructor else ())
     return [f"{path}.{name}" for name in members if name not in declared and not hasattr(found, name)]

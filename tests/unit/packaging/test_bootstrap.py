@@ -20,7 +20,7 @@ case "$*" in
     *) exec {sys.executable} -S "$@" ;;
 esac
 """
-TOO_NEW = '[ "$1" = -V ] && echo Python 3.14.0'
+TOO_NEW = '[ "$1" = -V ] && echo Python 3.16.0'
 
 
 class Checkout:
@@ -28,11 +28,13 @@ class Checkout:
         self.path, self.programs = base / "checkout", base / "bin"
         self.path.mkdir()
         self.programs.mkdir()
-        for name in ("bootstrap", "requirements.lock", "pyproject.toml"):
+        for name in ("bootstrap", "requirements.lock", "pyproject.toml", ".python-version"):
             shutil.copy(ROOT / name, self.path)
         script = self.path / "bootstrap"
         script.write_text(script.read_text().replace("/usr/bin/python3", f"{self.programs}/system-python"))
         self.fake("python3", PYTHON)
+        for minor in range(11, 16):
+            self.fake(f"python3.{minor}", "exit 127")
         self.fake("nox", 'echo "nox $*"')
         self.fake("sudo", '[ "$1" = -n ] || exec "$@"')
         self.fake("apt-get", 'echo "apt-get $*" >&2')
@@ -61,7 +63,7 @@ def checkout(tmp_path: Path) -> Checkout:
 def test_an_unsupported_python_is_passed_over_unless_it_was_chosen(checkout: Checkout) -> None:
     checkout.fake("python3", TOO_NEW)
     checkout.fake("python3.13", PYTHON)
-    assert "is Python 3.14.0; Formation needs Python 3.11, 3.12 or 3.13" in checkout.run(1, PYTHON="python3")
+    assert "is Python 3.16.0; Formation needs Python 3.11 to 3.15" in checkout.run(1, PYTHON="python3")
     assert not (checkout.path / ".venv").exists()
     checkout.run()
     assert (checkout.path / ".venv/bin/python").read_text() == (checkout.programs / "python3.13").read_text()
@@ -74,18 +76,23 @@ def test_the_distributions_python_is_preferred_if_it_is_complete(checkout: Check
     assert (checkout.path / ".venv/bin/python").read_text() == (checkout.programs / chosen).read_text()
 
 
+def test_the_tested_version_comes_before_the_distributions(checkout: Checkout) -> None:
+    checkout.fake("system-python", PYTHON)
+    checkout.fake("python3.14", f"# tested{PYTHON}")
+    checkout.run()
+    assert "# tested" in (checkout.path / ".venv/bin/python").read_text()
+
+
 def test_a_python_is_downloaded_once_if_the_system_has_only_a_newer_one(checkout: Checkout) -> None:
     programs = checkout.programs
     checkout.fake("system-python", TOO_NEW)
-    for name in ("python3.11", "python3.12", "python3.13"):
-        checkout.fake(name, "exit 127")
     make_environment = f'mkdir -p "$4/bin"; cp /bin/true "$4/bin/python"; cp {programs}/uv "$4/bin"'
     checkout.fake("python3", f'if [ "$2" = venv ]; then {make_environment}; else {TOO_NEW}; fi')
     checkout.fake("uv", "exit 1")
     assert "cannot download Python" in checkout.run(1)
     checkout.fake("downloaded", PYTHON)
-    checkout.fake("uv", f'install -D {programs}/downloaded "$6/cpython-3.13.1-linux/bin/python3"')
-    assert "this system has Python 3.14.0, so uv downloads" in checkout.run()
+    checkout.fake("uv", f'install -D {programs}/downloaded "$6/cpython-3.14.1-linux/bin/python3"')
+    assert "this system has Python 3.16.0, so uv downloads" in checkout.run()
     shutil.rmtree(checkout.path / ".venv")
     assert "download" not in checkout.run()
 

@@ -20,7 +20,7 @@ from formation.core.manifest import Draft
 # Each of these is imported only if a large library runs.
 NEVER_IMPORTED = {
     "aioquic", "zeroconf", "requests", "miniupnpc", "trio_websocket", "wsproto", "hpack", "greenlet",
-    "asyncio.events", "cryptography.x509.base", "netaddr.eui", "coincurve", "fastecdsa", "pycparser",
+    "asyncio.events", "cryptography.x509.base", "netaddr.eui", "coincurve.keys", "fastecdsa", "pycparser",
     "pygments", "rich.style", "httpx._client", "pyroute2.ndb", "dns.resolver", "dns.rdata", "prometheus_client.core",
     "libp2p.kad_dht", "libp2p.bitswap", "acme", "idna.core", "formation.cli.node.service_plan",
 }  # fmt: skip
@@ -96,8 +96,8 @@ def test_everything_that_a_node_defers_works_when_it_is_used() -> None:
         structlog.get_logger().error("failed", exc_info=ValueError("the cause"))
         assert "the cause" in out.getvalue()
 
-        from libp2p.crypto import secp256k1, serialization
-        key = secp256k1.create_new_key_pair().public_key
+        from libp2p.crypto import rsa, serialization
+        key = rsa.create_new_key_pair(1024).public_key
         assert serialization.deserialize_public_key(key.serialize()) == key
 
         for name, placeholders in UNUSED_MODULES.items():

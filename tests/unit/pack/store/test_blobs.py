@@ -103,7 +103,8 @@ def test_temporary_files_are_removed_at_startup(tmp_path: Path) -> None:
 def test_a_download_on_a_full_disk_raises_once_and_closes(tmp_path: Path) -> None:
     """Closing tries to flush the rest, and must not raise a second error."""
     store = make_store(tmp_path)
-    data = b"x" * 100_000
+    # More than a file's buffer holds.
+    data = b"x" * 1_000_000
     with store.open_partial(digest_of(data), size_bytes=len(data)) as partial:
         # Make writes to this file fail as on a full disk (see full(4)).
         full = os.open("/dev/full", os.O_RDWR)
