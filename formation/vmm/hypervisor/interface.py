@@ -534,6 +534,7 @@ class Hypervisor(Protocol):
         """Hold the present content of all disks of a running, paused or stopped VM, for reading.
 
         The guest never waits for the reader. An operation that conflicts with the capture ends it, and reads then fail.
+        A guest's incomplete disk fetches the blocks that are read, and any other is an `UnreadDisk`.
 
         Args:
           since: the token of an earlier capture. The disks whose changes since then are known are incremental.

@@ -27,7 +27,7 @@ from tempfile import TemporaryFile
 
 import trio
 
-from formation.backup.incomplete_disk import read_trailer, still_restoring
+from formation.backup.incomplete_disk import UnreadDisk, read_trailer, still_restoring
 from formation.backup.source import BLOCK_SIZE_BYTES, ZERO_BLOCK, DiskSource, blocks_in_use
 from formation.core.errors import HostError
 from formation.core.files.starvation import raise_if_starved
@@ -114,7 +114,7 @@ async def flush_disks(folder: Path, names: Collection[str]) -> None:
 
     def flush() -> None:
         with ExitStack() as stack:
-            for file in open_disks(folder, names, stack):
+            for file in open_disks(folder, names, stack, may_be_incomplete=True):
                 with read_errors(file.name):
                     os.fdatasync(file.fd)
 
@@ -207,6 +207,8 @@ class DiskFile:
 
     def changes(self, since: frozenset[str]) -> DiskSource:
         """Return this disk, or an empty source if these marks show that it has not changed."""
+        if not self.is_complete:
+            return UnreadDisk(name=self.name, size_bytes=self.size_bytes)
         return UnchangedDisk(name=self.name, size_bytes=self.size_bytes) if self.mark in since else self
 
 
@@ -249,11 +251,11 @@ def _open_live_disks(folder: Path, captured: Sequence[DiskSource], stack: ExitSt
     ]
 
 
-def open_disks(folder: Path, names: Iterable[str], stack: ExitStack) -> list[DiskFile]:
+def open_disks(folder: Path, names: Iterable[str], stack: ExitStack, *, may_be_incomplete: bool = False) -> list[DiskFile]:
     """Open disks until `stack` closes. Raises `HostError`."""
     files = []
     for name in names:
-        files.append(DiskFile.open(folder, name))
+        files.append(DiskFile.open(folder, name, may_be_incomplete=may_be_incomplete))
         stack.callback(files[-1].close)
     return files
 
@@ -270,9 +272,10 @@ def settle(files: Sequence[DiskFile], since: frozenset[str]) -> None:
 
 
 def open_idle_disks(folder: Path, names: Iterable[str], since: frozenset[str], stack: ExitStack) -> list[DiskFile]:
-    """Open disks that nothing should be writing to, until `stack` closes. Raises `HostError`."""
-    files = open_disks(folder, names, stack)
-    settle(files, since)
-    for file in files:
+    """Open disks that nothing should be writing to, until `stack` closes. Read them through `changes`. Raises `HostError`."""
+    files = open_disks(folder, names, stack, may_be_incomplete=True)
+    complete = [file for file in files if file.is_complete]
+    settle(complete, since)
+    for file in complete:
         file.check_unchanged()
     return files

@@ -54,7 +54,7 @@ from formation.vmm.hypervisor.process.disk_files import (
 )
 from formation.vmm.hypervisor.process.layout import disk_file, scratch_file
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
-from formation.vmm.hypervisor.qemu.arguments import DISKS_SOCKET, disk_id, disk_node
+from formation.vmm.hypervisor.qemu.arguments import DISKS_SOCKET, disk_id, disk_node, served_id
 from formation.vmm.hypervisor.qemu.disks import Disk, device_path, list_disks, list_nodes, parse_bitmaps
 from formation.vmm.hypervisor.qemu.nbd.client import NbdDisk
 from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
@@ -88,7 +88,15 @@ async def begin_capture(
         with read_errors(file.name), (await open_socket(DISKS_SOCKET)).socket as connected:
             sock = socket.fromfd(connected.fileno(), socket.AF_UNIX, socket.SOCK_STREAM)
         check, saved = partial(check_scratch_space, folder.path), partial(_saved_blocks, folder, file, index)
-        disk = NbdDisk(sock, name=file.name, size_bytes=file.size_bytes, bitmap=bitmap, check=check, saved_blocks=saved)
+        disk = NbdDisk(
+            sock,
+            name=file.name,
+            size_bytes=file.size_bytes,
+            bitmap=bitmap,
+            check=check,
+            saved_blocks=saved,
+            reads_ahead=file.is_complete,
+        )
         stack.callback(disk.close)
         return disk
 
@@ -105,7 +113,7 @@ async def begin_capture(
         sources |= {name: UnchangedDisk(name=name, size_bytes=disk.size_bytes) for name, disk in disks.items()}
     else:
         marks = [f"{reader_of(since)}-{taken_ms:012x}{secrets.token_hex(8)}"]
-        files = await trio.to_thread.run_sync(open_disks, folder.path, disks, stack)
+        files = await trio.to_thread.run_sync(partial(open_disks, folder.path, disks, stack, may_be_incomplete=True))
         await _check_capturable(qmp, folder)
         await _start_bitmaps(qmp, disks, marks[0], since)
         taken_ms, pause_ms = await _attach_filters(qmp, folder, files, marks[0], clock)
@@ -119,6 +127,11 @@ async def begin_capture(
                 await trio.to_thread.run_sync(skip_holes, abandon_on_cancel=True)  # type: ignore[call-arg]
     token = make_token([*marks, *(file.mark for file in idle)])
     return Capture(disks=[sources[name] for name in names], taken_ms=taken_ms, pause_ms=pause_ms, token=token)
+
+
+async def is_capturing(qmp: QmpConnection) -> bool:
+    """Whether a capture has filters, below which a disk's file must not be replaced. Raises `HostError`."""
+    return any(name.startswith(_FILTER) for name in await list_nodes(qmp))
 
 
 async def count_changes(qmp: QmpConnection, folder: VmDirectory, since: frozenset[str]) -> int | None:
@@ -260,7 +273,9 @@ async def _set_children(qmp: QmpConnection, children: Mapping[str, str]) -> None
 
 
 def _file_node(nodes: Mapping[str, Mapping[str, Any]], disk: str) -> str:
-    """Return the name that QEMU gave to the block node of a disk's file."""
+    """Return the name that QEMU gave to the block node of a disk's file, or the node that stands in for an incomplete one."""
+    if served_id(disk) in nodes:
+        return served_id(disk)
     for name, node in nodes.items():
         if (node.get("drv"), node.get("file")) == ("file", disk_file(disk)):
             return name

@@ -142,7 +142,7 @@ class QemuVm(MutableVm):
         return None
 
     async def _begin_capture(self, since: frozenset[str], stack: ExitStack) -> Capture:
-        await self._served.check_complete(self.control)
+        await self._served.attach_complete(self.control)
         return await begin_capture(self.control, self._folder, since, stack, clock=self._clock, open_socket=self.open_socket)
 
     async def _release_capture(self) -> None:
@@ -218,8 +218,8 @@ class QemuVm(MutableVm):
         return str(await self.control.execute("human-monitor-command", {"command-line": command}))
 
     async def _snapshot(self, folder: Path) -> None:
-        await self._served.check_complete(self.control)
         await self._end_capture()
+        await self._served.check_complete(self.control)
         try:
             shape = await read_shape(self.control, self.capabilities)
             await write_snapshot(self.control, shape, folder, let_run=self.leave_snapshot)

@@ -70,6 +70,8 @@ class NbdDisk:
     """Called before each batch; raises `HostError` to abandon the capture."""
     saved_blocks: Callable[[], Iterable[int]]
     """Yields the blocks that have data in the scratch file, in ascending order."""
+    reads_ahead: bool = True
+    """False for an incomplete disk, where a block that nobody has asked for may have to be fetched."""
 
     def __post_init__(self) -> None:
         self.is_incremental = bool(self.bitmap)
@@ -124,7 +126,7 @@ class NbdDisk:
             return ZERO_BLOCK[: self.size_bytes - block * BLOCK_SIZE_BYTES]
         if block not in self._ahead.blocks:
             self.check()
-            following = range(block + 1, block - block % _BATCH_BLOCK_COUNT + _BATCH_BLOCK_COUNT)
+            following = range(block + 1, block - block % _BATCH_BLOCK_COUNT + _BATCH_BLOCK_COUNT) if self.reads_ahead else ()
             self._ahead.blocks = self._read_blocks([block, *(each for each in following if _is_in(self._data_runs, each))])
         return b"".join(self._ahead.blocks.pop(block))
 

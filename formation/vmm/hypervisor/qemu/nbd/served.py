@@ -17,6 +17,7 @@ from formation.supervision import supervise
 from formation.vmm.hypervisor.hardware import NeedData
 from formation.vmm.hypervisor.process.layout import RESTORE_SOCKET
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
+from formation.vmm.hypervisor.qemu.capture import is_capturing
 from formation.vmm.hypervisor.qemu.disks import attach_file, served_disks
 from formation.vmm.hypervisor.qemu.nbd.incomplete import DiskServer
 from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
@@ -92,19 +93,23 @@ class ServedDisks:
             await trio.sleep(POLL_S)
             try:
                 async with lock:
-                    await self._attach_complete(qmp)
+                    await self.attach_complete(qmp)
             except HostError as exc:
                 log.debug("vm.file_not_attached", vm_id=self._folder.vm_id, error=exc.message)
 
     async def check_complete(self, qmp: QmpConnection, only: str = "") -> None:
         """Raise `HostError` unless QEMU uses the files of all disks, or of one. The caller holds the VM's lock."""
-        for name in await self._attach_complete(qmp) if self.is_in_use else ():
+        for name in await self.attach_complete(qmp):
             if only in ("", name):
                 raise still_restoring(name)
 
-    async def _attach_complete(self, qmp: QmpConnection) -> list[str]:
-        """Return the disks that are still served."""
+    async def attach_complete(self, qmp: QmpConnection) -> list[str]:
+        """Give QEMU the files that are complete, and return the disks that are still served. The caller holds the VM's lock."""
+        if not self.is_in_use:
+            return []
         served, incomplete = await served_disks(qmp, self._folder), self._folder.incomplete_disks()
+        if served - incomplete and await is_capturing(qmp):
+            return sorted(served)
         for name in sorted(served - incomplete):
             await attach_file(qmp, self._folder, name)
             log.info("vm.file_attached", vm_id=self._folder.vm_id, disk=name)
