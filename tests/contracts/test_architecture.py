@@ -93,6 +93,7 @@ IMPORTERS = {
     ),
     "cbor2": ("core/codec",),
     "nacl": ("client/key_forms", "core/codec", "core/crypto/keys", "core/crypto/sealed_box", "core/crypto/wireguard_key"),
+    "requests_aws4auth": ("backup/target/bucket",),
     "mnemonic": ("core/crypto/key_words",),
     "base58": ("core/ids",),
     "pyfastcdc": ("pack/store/chunker",),

@@ -2,23 +2,21 @@
 
 Each method blocks for one request, and raises `DeniedError`, `NotFoundError` or `UnavailableError`. A server rejects a
 signature that is 15 minutes off, so a wrong clock cannot lock a file for years.
-Source: Amazon S3 API Reference, and its "Signature Version 4".
+Source: Amazon S3 API Reference.
 """
 
 from __future__ import annotations
 
 import hashlib
-import hmac
 import re
 import ssl
 from base64 import b64encode
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
-from functools import reduce
 from http import HTTPStatus
 from http.client import HTTPException
 from typing import NamedTuple
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote, urlencode, urlsplit
 from urllib.request import HTTPHandler, HTTPSHandler, OpenerDirector, ProxyHandler, Request
 from xml.etree.ElementTree import Element, ParseError, fromstring
 
@@ -131,14 +129,13 @@ class Bucket:
         """Return the response's status and content, and the region that it names."""
         endpoint = self._endpoint or f"https://s3.{self._region}.amazonaws.com"
         resource = quote(f"/{self._name}" if path is None else f"/{self._name}/{self._prefix}{path}")
-        parameters = "&".join(f"{name}={quote(value, safe='')}" for name, value in sorted(query.items()))
+        url = f"{endpoint}{resource}?{urlencode(query, quote_via=quote)}"
         headers = {"host": urlsplit(endpoint).netloc}
         if body:
             headers["content-md5"] = b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
             headers["content-type"] = "application/xml"
         try:
-            headers = self._signed(f"{method}\n{resource}\n{parameters}", headers, body)
-            request = Request(f"{endpoint}{resource}?{parameters}", body or None, headers, method=method)  # noqa: S310
+            request = Request(url, body or None, self._signed(method, url, headers, body), method=method)  # noqa: S310
             with self._opener.open(request, timeout=SILENCE_S_MAX) as response:
                 return response.status, response.read(RESPONSE_SIZE_MAX_BYTES), response.headers.get("x-amz-bucket-region", "")
         except (OSError, HTTPException) as exc:
@@ -147,16 +144,17 @@ class Bucket:
             # Its message would quote a header.
             raise self._failure("its name, region or key is invalid") from None
 
-    def _signed(self, request: str, headers: Mapping[str, str], body: bytes) -> dict[str, str]:
-        now, digest = f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}", hashlib.sha256(body).hexdigest()
-        signed = dict(sorted({**headers, "x-amz-content-sha256": digest, "x-amz-date": now}.items()))
-        names, scope = ";".join(signed), (now[:8], self._region, "s3", "aws4_request")
-        canonical = "\n".join((request, *(f"{name}:{value}" for name, value in signed.items()), "", names, digest))
-        text = "\n".join(("AWS4-HMAC-SHA256", now, "/".join(scope), hashlib.sha256(canonical.encode()).hexdigest()))
-        secret = f"AWS4{self._access.secret}".encode()
-        signature = reduce(lambda key, part: hmac.digest(key, part.encode(), "sha256"), (*scope, text), secret).hex()
-        fields = f"Credential={self._access.key_id}/{'/'.join(scope)}, SignedHeaders={names}, Signature={signature}"
-        return signed | {"authorization": f"AWS4-HMAC-SHA256 {fields}"}
+    def _signed(self, method: str, url: str, headers: Mapping[str, str], body: bytes) -> dict[str, str]:
+        """Return the headers with the request's signature. The library gets its credentials only here, and sends nothing."""
+        # Only a node with a bucket loads them.
+        from requests import PreparedRequest
+        from requests_aws4auth import AWS4Auth
+
+        request = PreparedRequest()
+        request.method, request.url, request.body = method, url, body
+        request.prepare_headers(headers)
+        AWS4Auth(self._access.key_id, self._access.secret, self._region, "s3")(request)
+        return dict(request.headers)
 
     def _failure(self, cause: str, kind: type[FormationError] = UnavailableError) -> FormationError:
         return kind(f"cannot use {self._access.location}: {cause}", hint="check the network, the location and the credentials")

@@ -6,6 +6,7 @@ import shutil
 import time
 from contextlib import closing
 from datetime import datetime
+from urllib.parse import quote
 
 import pytest
 import trio
@@ -13,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bench.macro import s3_server
-from formation.backup.target.bucket import Bucket
+from formation.backup.target.bucket import Bucket, Lock
 from formation.backup.target.history import Schedule
 from formation.backup.target.location import Access
 from formation.backup.target.rclone import open_storage
@@ -99,6 +100,21 @@ async def test_a_key_that_may_not_extend_locks_is_a_problem_until_it_may(safe):
         safe.mc(f"admin policy attach s3 {name} --user writer")
         await tend_bucket(safe.entry, now_ms())
         assert ["were not extended" in text and "AccessDenied" in text for text in safe.problems()] == [True] * (name == "few")
+
+
+@deep
+def test_any_name_is_signed_and_only_with_the_targets_own_key(safe, monkeypatch):
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", KEY_ID)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
+    location = safe.location + quote(" ä&=;%2F?#~*")
+    with closing(open_storage(access := Access(location=location, key_id=KEY_ID, secret=SECRET))) as storage:
+        storage.write(OWN_FILES[0], [b"x"])
+    assert Bucket(access).paths("backups/", "") == ([OWN_FILES[0]], "")
+    Bucket(access).extend_lock(OWN_FILES[0], Lock("COMPLIANCE", 2))
+    for key_id, secret in (("", ""), (KEY_ID, "wröng"), ("line\nbreak", SECRET), ("€", SECRET)):
+        with pytest.raises(FormationError) as raised:
+            Bucket(Access(location=location, key_id=key_id, secret=secret)).paths("", "")
+        assert "break" not in raised.value.message
 
 
 @deep
