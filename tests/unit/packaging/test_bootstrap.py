@@ -16,6 +16,7 @@ PYTHON = f"""
 case "$*" in
     "-m venv .venv") mkdir -p .venv/bin && cp "$0" .venv/bin/python && : >.venv/pyvenv.cfg
                      echo "$PWD/.venv" >.venv/bin/activate ;;
+    *sys.executable*) echo "$0" ;;
     "-m "* | *import\\ pip | *ensurepip*) ;;
     *) exec {sys.executable} -S "$@" ;;
 esac
@@ -76,11 +77,12 @@ def test_the_distributions_python_is_preferred_if_it_is_complete(checkout: Check
     assert (checkout.path / ".venv/bin/python").read_text() == (checkout.programs / chosen).read_text()
 
 
-def test_the_tested_version_comes_before_the_distributions(checkout: Checkout) -> None:
+@pytest.mark.parametrize(("job", "chosen"), [("lint", "python3.14"), ("install", "system-python")])
+def test_only_checks_prefer_the_tested_version(checkout: Checkout, job: str, chosen: str) -> None:
     checkout.fake("system-python", PYTHON)
     checkout.fake("python3.14", f"# tested{PYTHON}")
-    checkout.run()
-    assert "# tested" in (checkout.path / ".venv/bin/python").read_text()
+    checkout.run(job=job)
+    assert (checkout.path / ".venv/bin/python").read_text() == (checkout.programs / chosen).read_text()
 
 
 def test_a_python_is_downloaded_once_if_the_system_has_only_a_newer_one(checkout: Checkout) -> None:
