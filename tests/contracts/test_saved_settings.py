@@ -42,6 +42,7 @@ FILES = {
     [
         "backup/folders/repository.py",
         "net/service.py",
+        "node/features/backups/capture/volume_keys.py",
         "node/features/backups/folder_tasks.py",
         "node/features/dashboard/handover.py",
         "node/features/dashboard/task_file.py",
