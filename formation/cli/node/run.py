@@ -6,6 +6,7 @@ This is the only CLI module that imports `formation.node`.
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import signal
 import sys
@@ -43,6 +44,8 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
     if print_config:
         DataWriter().write(settings_to_toml(settings).encode(errors="surrogateescape"))
         return
+    # From Python 3.12, each log record asks asyncio for its task, which would load that deferred package.
+    vars(logging)["logAsyncioTasks"] = False
     with deferred_imports(UNUSED_MODULES), _collecting_only_new_objects():
         from formation.node.observability.logs import set_up_logs
         from formation.node.settings import node_settings
