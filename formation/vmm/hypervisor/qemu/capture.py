@@ -55,7 +55,7 @@ from formation.vmm.hypervisor.process.disk_files import (
 from formation.vmm.hypervisor.process.layout import disk_file, scratch_file
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
 from formation.vmm.hypervisor.qemu.arguments import DISKS_SOCKET, disk_id, disk_node, served_id
-from formation.vmm.hypervisor.qemu.disks import Disk, device_path, list_disks, list_nodes, parse_bitmaps
+from formation.vmm.hypervisor.qemu.disks import CAPTURE_FILTER, Disk, device_path, list_disks, list_nodes, parse_bitmaps
 from formation.vmm.hypervisor.qemu.nbd.client import NbdDisk
 from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
 
@@ -63,7 +63,6 @@ from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
 ONE_BY_ONE_TRY_COUNT_MAX = 3
 
 _VIEW = "capture-view-"
-_FILTER = "capture-filter-"
 _SHIM = "capture-shim-"
 _SCRATCH = "capture-scratch-"
 _CHANGES_BITMAP = "capture-changes"
@@ -129,11 +128,6 @@ async def begin_capture(
     return Capture(disks=[sources[name] for name in names], taken_ms=taken_ms, pause_ms=pause_ms, token=token)
 
 
-async def is_capturing(qmp: QmpConnection) -> bool:
-    """Whether a capture has filters, below which a disk's file must not be replaced. Raises `HostError`."""
-    return any(name.startswith(_FILTER) for name in await list_nodes(qmp))
-
-
 async def count_changes(qmp: QmpConnection, folder: VmDirectory, since: frozenset[str]) -> int | None:
     """Return the bytes that have changed since a capture, or None if a disk has no bitmap from it. Raises `HostError`."""
     nodes, total_bytes = await list_nodes(qmp), 0
@@ -167,7 +161,7 @@ async def end_capture(qmp: QmpConnection, folder: VmDirectory, *, flush_s_max: f
             with trio.move_on_after(flush_s_max), suppress(HostError):
                 await flush_disks(folder.path, [name for name in (ROOT_DISK, *folder.volume_names()) if name in disks])
             await _set_children(qmp, {name: _file_node(nodes, name) for name in disks})
-        for prefix in (_FILTER, _SHIM, _SCRATCH):
+        for prefix in (CAPTURE_FILTER, _SHIM, _SCRATCH):
             await _delete_nodes(qmp, nodes, prefix)
     with read_errors(ROOT_DISK):
         await trio.to_thread.run_sync(folder.drop_scratch_files)
@@ -194,7 +188,7 @@ async def _attach_filters(
     qmp: QmpConnection, folder: VmDirectory, files: Sequence[DiskFile], bitmap: str, clock: Clock
 ) -> tuple[int, int]:
     """Create the capture's moment. Return its time and the longest that the guest was held up, in milliseconds."""
-    filters, pause_s = {file.name: f"{_FILTER}{index}" for index, file in enumerate(files)}, 0.0
+    filters, pause_s = {file.name: f"{CAPTURE_FILTER}{index}" for index, file in enumerate(files)}, 0.0
     for _ in range(ONE_BY_ONE_TRY_COUNT_MAX if qmp.has_guest else 0):
         for index, file in enumerate(files):
             shim = {"driver": "raw", "node-name": f"{_SHIM}{index}", "file": disk_id(file.name), "discard": "unmap"}
@@ -227,7 +221,7 @@ async def _add_filter(qmp: QmpConnection, folder: VmDirectory, index: int, size_
     options = {"filename": name, "locking": "off", "discard": "unmap", "cache": {"no-flush": True}}
     await qmp.execute("blockdev-add", {"driver": "file", "node-name": target, **options})
     options = {"file": over, "target": target, "on-cbw-error": "break-snapshot", "discard": "unmap"}
-    await qmp.execute("blockdev-add", {"driver": "copy-before-write", "node-name": f"{_FILTER}{index}", **options})
+    await qmp.execute("blockdev-add", {"driver": "copy-before-write", "node-name": f"{CAPTURE_FILTER}{index}", **options})
 
 
 async def _export(qmp: QmpConnection, files: Sequence[DiskFile], earlier: Mapping[str, str]) -> None:
@@ -239,7 +233,7 @@ async def _export(qmp: QmpConnection, files: Sequence[DiskFile], earlier: Mappin
     await qmp.execute("nbd-server-start", {"addr": {"type": "unix", "data": {"path": DISKS_SOCKET}}})
     for index, file in enumerate(files):
         view = f"{_VIEW}{index}"
-        node = {"driver": "snapshot-access", "node-name": view, "file": f"{_FILTER}{index}", "discard": "unmap"}
+        node = {"driver": "snapshot-access", "node-name": view, "file": f"{CAPTURE_FILTER}{index}", "discard": "unmap"}
         await qmp.execute("blockdev-add", node)
         changes = {"bitmaps": [{"node": disk_id(file.name), "name": _CHANGES_BITMAP}]} if earlier[file.name] else {}
         # A view rejects writes. It is writable for the trims, which release blocks from the capture and not from the disk.

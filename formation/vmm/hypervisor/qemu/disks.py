@@ -26,6 +26,8 @@ log = structlog.get_logger(__name__)
 # Linux releases an unmounted disk in 0.1 s, but on a root port first waits 5 s for the request to be withdrawn.
 UNPLUG_DEADLINE_S = 15.0
 
+CAPTURE_FILTER = "capture-filter-"
+"""Begins the names of the block nodes that a capture puts above the disks."""
 _PREFIX = "/machine/peripheral/"
 _BACKEND = "/virtio-backend"
 _LIMIT_GROUP = "all"
@@ -159,6 +161,11 @@ async def unplug_disk(qmp: QmpConnection, name: str) -> None:
         raise ConflictError(
             f"cannot remove volume {name}: the guest has not released it", hint="unmount it in the guest, or stop the VM"
         )
+
+
+async def is_capturing(qmp: QmpConnection) -> bool:
+    """Whether a capture has filters, below which a disk's file must not be replaced. Raises `HostError`."""
+    return any(name.startswith(CAPTURE_FILTER) for name in await list_nodes(qmp))
 
 
 async def served_disks(qmp: QmpConnection, folder: VmDirectory) -> frozenset[str]:

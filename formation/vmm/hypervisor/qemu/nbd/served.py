@@ -17,8 +17,7 @@ from formation.supervision import supervise
 from formation.vmm.hypervisor.hardware import NeedData
 from formation.vmm.hypervisor.process.layout import RESTORE_SOCKET
 from formation.vmm.hypervisor.process.vm_directory import VmDirectory
-from formation.vmm.hypervisor.qemu.capture import is_capturing
-from formation.vmm.hypervisor.qemu.disks import attach_file, served_disks
+from formation.vmm.hypervisor.qemu.disks import attach_file, is_capturing, served_disks
 from formation.vmm.hypervisor.qemu.nbd.incomplete import DiskServer
 from formation.vmm.hypervisor.qemu.qmp_connection import QmpConnection
 
