@@ -92,7 +92,7 @@ def test_a_resumed_release_shows_the_changes_of_the_interrupted_one() -> None:
 def test_a_guest_cannot_control_the_terminal_or_pose_as_another_service(run: Run, node: FakeNode) -> None:
     node.log = b"2026-01-31T12:00:00.000Z \x1b[2Jhi\xff\rdb | \x1b]0;x\x07\x1bcowned\r\n"
     for names in (("web",), ("shop", "web"), ("-p", "shop", "web")):
-        assert run("app", "logs", *names).out == "web | hi\ufffd\nweb | db | \ufffdcowned\n"
+        assert run("app", "logs", *names).out == "web | hi\ufffd\nweb | db | owned\n"
     assert run("app", "logs", "db", "-t", "--color", "always").out.startswith("\x1b[36mdb |\x1b[0m 2026-01-31T12:00:00.000Z hi")
     assert len(run("app", "logs").out.splitlines()) == 6
     assert "app shop has no service 'wbe'" in run("app", "logs", "wbe").err
