@@ -56,16 +56,19 @@ class _StrictMember(tarfile.TarInfo):
     """`tarfile` takes a truncated or damaged header for the end of the archive."""
 
     @classmethod
-    def frombuf(cls, buf: bytes | bytearray, encoding: str, errors: str) -> _StrictMember:
+    def fromtarfile(cls, archive: tarfile.TarFile) -> _StrictMember:
         try:
-            member = super().frombuf(buf, encoding, errors)
+            return super().fromtarfile(archive)
+        except tarfile.EOFHeaderError:  # type: ignore[attr-defined]
+            raise
         except tarfile.HeaderError as exc:
-            if buf == bytes(tarfile.BLOCKSIZE):
-                raise
             raise tarfile.ReadError("it is truncated or damaged") from exc
-        if member.size < 0 or (member.type in _HEADER_TYPES and member.size > HEADER_SIZE_MAX_BYTES):
+
+    def _proc_member(self, archive: tarfile.TarFile) -> Any:
+        """The method that `tarfile` offers to subclasses. It sees every header, before the data is read."""
+        if self.size < 0 or (self.type in _HEADER_TYPES and self.size > HEADER_SIZE_MAX_BYTES):
             raise tarfile.ReadError("a header has an invalid size")
-        return member
+        return super()._proc_member(archive)  # type: ignore[misc]
 
 
 class Archive:

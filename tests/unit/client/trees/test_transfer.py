@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from formation.client.trees.archive import Archive
+from formation.client.trees.archive import HEADER_SIZE_MAX_BYTES, Archive
 from formation.client.trees.channel import open_channel
 from formation.client.trees.local import scan
 from formation.client.trees.progress import Meter
@@ -110,3 +110,10 @@ def test_export_fills_an_empty_directory(tmp_path: Path) -> None:
     with channel_to(volume) as channel:
         export_tree(channel, volume.subpath, back)
     assert described(back) == described(volume.content)
+
+
+def test_a_huge_header_is_refused_before_it_is_read(tmp_path: Path) -> None:
+    header = tarfile.TarInfo("long")
+    header.type, header.size = tarfile.GNUTYPE_LONGNAME, HEADER_SIZE_MAX_BYTES + 1
+    with pytest.raises(UsageError, match="a header has an invalid size"):
+        imported(Volume(tmp_path / "volume", ""), header.tobuf(tarfile.GNU_FORMAT))
