@@ -132,9 +132,9 @@ class NetService:
         self.kernel_error: HostError | None = None
         """Why the kernel path failed on this node; None if it works, or the node does not have it."""
         self._on_tap: frozenset[str] = frozenset()
+        """The VMs whose ports take the kernel path."""
         self.standby: frozenset[StandbyPort] = frozenset()
         """The forwarded ports that the kernel would serve if this process ended now."""
-        """The VMs whose ports take the kernel path."""
         self._guest_retry_at: dict[str, float] = {}
         self._recheck_at: dict[str, float] = {}
         self._unmoved: dict[str, str] = {}

@@ -226,8 +226,8 @@ def add_domain(
     """Add a domain to this node.
 
     The node serves your hostnames in the domain, with a certificate for *.DOMAIN that it obtains by the DNS challenge. This
-    accepts the terms of Let's Encrypt, or of the authority in node.ingress_acme. The credentials stay on this node, and are
-    never shown. Repeat the command to replace them.
+    accepts the terms of Let's Encrypt, or of the authority in node.ingress_acme. The credentials are never shown, and
+    leave this node only in its encrypted backups. Repeat the command to replace them.
     """
     body = {
         "name": _domain_name(domain),
