@@ -44,6 +44,8 @@ def updated(home: Home) -> Iterator[Home]:
     home.server.formation("app", "updates", "wiki", "--mode", "off")
     home.lan.publish("fossil:2", fossil())
     home.server.formation("up", "--pull", "always", "--yes", cwd=home.projects / "wiki")
+    # Traefik routes to a recreated container only seconds after it is healthy. The next step counts failed requests.
+    home.check()
 
 
 def update(home: Home, app: str = "wiki") -> dict:
