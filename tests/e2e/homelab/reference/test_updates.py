@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 
+import httpx
 import pytest
 
 from formation.core.units import MIB
@@ -18,6 +19,8 @@ pytestmark = [pytest.mark.deep("reference"), *MARKS]
 
 UPDATE_TIMEOUT_S = 900
 UPDATE_COUNT = 20
+# About every second one returns before the route does.
+RECREATION_COUNT = 12
 # Each version of the wiki has a layer of this size, and the wiki's database is larger.
 VERSION_SIZE_BYTES = 8 * MIB
 SERVE = "exec fossil server --https --port 8080"
@@ -44,7 +47,7 @@ def updated(home: Home) -> Iterator[Home]:
     home.server.formation("app", "updates", "wiki", "--mode", "off")
     home.lan.publish("fossil:2", fossil())
     home.server.formation("up", "--pull", "always", "--yes", cwd=home.projects / "wiki")
-    # Traefik routes to a recreated container only seconds after it is healthy. The next step counts failed requests.
+    # The route can come later than `up` returns, which the last step holds as a fault. Other steps count failed requests.
     home.check()
 
 
@@ -112,3 +115,13 @@ def test_a_request_outlasts_a_slow_start(updated: Home) -> None:
     updated.check()
     assert updated.writers["wiki"].longest_s > 31
     assert updated.writers["wiki"].failures[failure_count:] == []
+
+
+@pytest.mark.xfail(strict=True, raises=httpx.HTTPStatusError, reason="`up` does not wait for a proxy that reads labels")
+def test_a_recreated_service_has_its_route_when_up_returns(home: Home) -> None:
+    """It has in Docker, after `up --wait`."""
+    for _ in range(RECREATION_COUNT):
+        home.server.formation("up", "--force-recreate", "--yes", cwd=home.projects / "wiki")
+        response = home.visitor.request("GET", "wiki/wcontent")
+        assert response.status_code in (200, 404), response.text
+        response.raise_for_status()
