@@ -87,3 +87,28 @@ class Capability(Enum):
     def is_absent_from(self, version: str) -> bool:
         """Whether this version is known to lack the capability, which an invalid one is not."""
         return () < release_of(version) < self._release
+
+
+_FEATURES = {
+    "0.2.0": ("apps, jobs and named volumes", "copies and backups", "invitations", "IPv4 addresses on the mesh"),
+    "0.3.0": ("growing disks, and services without limits", "restores from backup targets", "arm64 VMs", "HTTPS redirects"),
+    "0.4.0": (
+        "running an app's services in one VM",
+        "unattended updates, clones and restore drills",
+        "private hostnames and internal networks",
+        "backups of host folders",
+    ),
+    "0.5.0": (
+        "apps on the host's kernel (up --on-host)",
+        "protecting an app's state in host folders like a volume",
+        "adding a host folder without restarting the app",
+        "keeping the Compose files of each release (app files)",
+        "sending only a volume's changes to a backup target after it has moved to another VM",
+    ),
+}
+
+
+def features_between(level: str, version: str) -> list[str]:
+    """Return, in words for users, the main features that `version` has and that need a higher feature level than `level`."""
+    added = (since for since in _FEATURES if release_of(level) < release_of(since) <= release_of(version))
+    return [feature for since in added for feature in _FEATURES[since]]

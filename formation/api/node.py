@@ -19,6 +19,27 @@ class Promised(ResourcesJson):
     """The exact amount in thousandths of a vCPU, if `vcpus` is rounded up."""
 
 
+class ShownTrialPeriod(TypedDict):
+    """The time after a node's upgrade in which it holds the feature level, so that the upgrade can be undone."""
+
+    node: str
+    version: str
+    """The release that the node runs."""
+    previous: str
+    """The release to which it can go back, and with which its advertised `version` begins."""
+    ends_on: str
+    """The expected day in UTC, as YYYY-MM-DD. Only the time in which the node runs counts."""
+
+
+class FinishedTrialPeriod(TypedDict):
+    """The owner's nodes that were in a trial period."""
+
+    ended: list[str]
+    """Node ids."""
+    failed: dict[str, str]
+    """The reason, by node id."""
+
+
 class ShownNode(NodeRecordJson):
     """A node's advertised record, and whether this node can reach it."""
 
@@ -29,6 +50,7 @@ class ShownNode(NodeRecordJson):
     """That of its VMs, if the nodes differ in it."""
     feature_level: NotRequired[str]
     """A release whose features the cluster uses, whatever `version` this node advertises; may be empty."""
+    trial_period: NotRequired[ShownTrialPeriod]
     promised: Promised
     """What its VMs reserve."""
 
@@ -191,6 +213,8 @@ class Status(TypedDict):
     sole_backups: NotRequired[list[SoleBackup]]
     drills: NotRequired[list[ShownDrill]]
     home_addresses: NotRequired[list[ShownHomeAddress]]
+    trial_periods: NotRequired[list[ShownTrialPeriod]]
+    """Those of all members."""
     warnings: Sequence[Trouble]
 
 
@@ -223,3 +247,4 @@ LIST_NODES = Operation("GET", "/v1/nodes", list[ShownNode])
 LIST_ACCOUNTS = Operation("GET", "/v1/accounts", list[AccountRecordJson])
 SET_CORDON = Operation("POST", "/v1/cordon", CordonState)
 SUBMIT_INTENT = Operation("POST", "/v1/intents", Accepted)
+FINISH_TRIAL_PERIOD = Operation("POST", "/v1/trial-period/finish", FinishedTrialPeriod)

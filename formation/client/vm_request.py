@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from formation.api.node import ShownNode
 from formation.api.records import VmRecordJson
+from formation.core.model.trial_period import check_no_period_awaited, describe_older
 from formation.releases import release_of
 
 if TYPE_CHECKING:
@@ -163,9 +164,16 @@ def random_name(image_name: str) -> str:
 
 
 def nodes_older_than(level: str, nodes: Iterable[ShownNode]) -> list[str]:
-    """Return the names of the members that keep the cluster below a feature level."""
-    return sorted(
-        node["name"]
-        for node in nodes
-        if max(release_of(node["version"]), release_of(node.get("feature_level", ""))) < release_of(level)
-    )
+    """Name the members that keep the cluster below a feature level, for a message. Those in a trial period come last."""
+    older = sorted(_below(level, nodes), key=lambda node: ("trial_period" in node, node["name"]))
+    return [describe_older(node["name"], node["version"]) for node in older]
+
+
+def check_trial_period(what: str, level: str, nodes: Iterable[ShownNode]) -> None:
+    """Raise `ConflictError` if `what` lacks its feature level only because of the trial period of an upgrade."""
+    check_no_period_awaited(what, level, (node["version"] for node in _below(level, nodes)))
+
+
+def _below(level: str, nodes: Iterable[ShownNode]) -> list[ShownNode]:
+    needed = release_of(level)
+    return [node for node in nodes if max(release_of(node["version"]), release_of(node.get("feature_level", ""))) < needed]

@@ -247,6 +247,9 @@ SETTINGS: dict[str, Setting] = {
     "node.shares": Setting(
         [], "host directories that any VM may mount: media=/srv/media (read-only), scratch=/srv/scratch:rw (writable)"
     ),
+    "node.trial_days": Setting(
+        7, "days for which an upgraded node runs before it lets the feature level rise; 0: no trial period", since="0.5.0"
+    ),
     "node.keep_awake": Setting(
         "off",
         "keep a laptop or desktop on mains power from suspending while the node runs",

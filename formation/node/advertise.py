@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import platform
+from collections.abc import Callable
 from typing import Any
 
 import structlog
 import trio
 
-from formation import __version__
 from formation.core.errors import DeniedError, FormationError, QuorumError, UnavailableError
 from formation.core.event import Ipv4RangeProposed, NodeAdvertised
 from formation.core.linux.architecture import AMD64
+from formation.core.model.trial_period import trial_period_of
 from formation.core.share import SHARE_LABEL_PREFIX
 from formation.core.spec.architectures import MACHINE_LABEL, with_offer
 from formation.net.mesh import MeshService
@@ -41,8 +42,8 @@ UNKNOWN_MEMBER_WAIT_S = 30.0
 class Advertiser:
     """Writes this node's record in the replicated state."""
 
-    def __init__(self, local: LocalNode, vmm: VmmService, mesh: MeshService) -> None:
-        self._local, self._vmm, self._mesh = local, vmm, mesh
+    def __init__(self, local: LocalNode, vmm: VmmService, mesh: MeshService, version: Callable[[], str]) -> None:
+        self._local, self._vmm, self._mesh, self._version = local, vmm, mesh, version
 
     @property
     def hypervisor(self) -> str:
@@ -65,7 +66,7 @@ class Advertiser:
             public_address=self._local.public_address(),
             capacity=self._vmm.capacity.current,
             hypervisor=self.hypervisor,
-            version=__version__,
+            version=self._version(),
             cordon=self._vmm.cordon,
             labels=with_offer(labels, settings.architecture.name),
             mesh=self._mesh.end,
@@ -86,7 +87,7 @@ class Advertiser:
                 return
 
     async def follow_changes(self) -> None:
-        """Keep the advertised addresses, capacity, hypervisor and cordon state current, until cancelled."""
+        """Keep the advertised addresses, capacity, hypervisor, version and cordon state current, until cancelled."""
         while True:
             await trio.sleep(CHANGE_POLL_S)
             try:
@@ -98,8 +99,15 @@ class Advertiser:
                     hypervisor=self.hypervisor,
                     cordon=self._vmm.advertised_cordon,
                 )
+                known = self._local.state.view.node(self._local.node_id, Level.OBSERVED)
+                if known is not None and trial_period_of(known.version):
+                    await self.publish_version()
             except FormationError as exc:
                 log.info("node.untold", reason=exc.message)
+
+    async def publish_version(self) -> None:
+        """Publish a change of the trial period. Raises like `publish_change`."""
+        await self.publish_change(what="the trial period has changed", version=self._version())
 
     async def publish_change(self, *, what: str, **changed: Any) -> None:
         """Publish new values for some fields of `NodeAdvertised` and the present shares, and wait until they are certified.

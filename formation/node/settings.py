@@ -129,6 +129,7 @@ class NodeSettings:
     shares: tuple[Share, ...] = ()
     """Host directories that VMs may mount."""
     keeps_awake: bool = False
+    trial_days: int = 7
     dashboard_worker: tuple[str, ...] = ()
     """The command that carries out the dashboard's actions. It is a client, so the program that starts the node names it."""
     log_level: str
@@ -145,7 +146,7 @@ def node_settings(merged: Mapping[str, Value]) -> NodeSettings:
     address, api_tcp = value("public_address"), value("api_tcp")
     if api_tcp:
         split_host_port(api_tcp)
-    counted = ("vcpus", "memory_mib", "disk_gib", "image_gib", "vm_disk_mib")
+    counted = ("vcpus", "memory_mib", "disk_gib", "image_gib", "vm_disk_mib", "trial_days")
     rates = ("image_mbit", "copy_mbit", "vm_mbit", "mesh_relay_mbit")
     dns = _dns(value("dns_suffix"), value("dns_listen"), value("dns_forward"))
     return NodeSettings(

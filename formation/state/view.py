@@ -28,6 +28,7 @@ from formation.core.ids import node_id_of, public_key_of_node, trace_id_of
 from formation.core.model.copies import BackupSet, CopyPolicy, Point
 from formation.core.model.images.tag import KEY_PREFIX, LIST_KEY_PREFIX, ImageTag, read_tag
 from formation.core.model.sharing import NO_SHARING, Sharing
+from formation.core.model.trial_period import check_no_period_awaited, describe_older
 from formation.core.model.volume import VolumeRecord
 from formation.core.model.workload.workflow import Workflow
 from formation.core.spec import (
@@ -195,8 +196,10 @@ class View:
         # The state machine alone decides on a new level, because that event can disregard members.
         if kind is LevelRaised or needed <= release_of(self.proven_level()):
             return
-        if older := [node.name for node in self.nodes() if release_of(node.version) < needed and self.may_write(node.node_id)]:
-            raise ConflictError(needs_version(kind.verb, since, older), hint=UPGRADE_HINT)
+        if older := [node for node in self.nodes() if release_of(node.version) < needed and self.may_write(node.node_id)]:
+            check_no_period_awaited(kind.verb, since, (node.version for node in older))
+            names = (describe_older(node.name, node.version) for node in older)
+            raise ConflictError(needs_version(kind.verb, since, names), hint=UPGRADE_HINT)
 
     def nodes(self, level: Level = Level.CERTIFIED) -> tuple[NodeRecord, ...]:
         """Return the advertised voters and admitted nodes, sorted by id."""

@@ -12,7 +12,7 @@ import pytest
 from formation.cli.demo.machines import Machines
 from formation.core.linux.architecture import AMD64
 from tests.e2e.conftest import ROOT, Commands, wait_for
-from tests.e2e.test_upgrade import RELEASES, unpack
+from tests.e2e.test_upgrade import RELEASES, end_trial_period, unpack
 from tests.e2e.two_architectures import push_busybox
 from tests.unit.pack.container_images import NEEDS_REGISTRY, running_registry
 
@@ -145,6 +145,8 @@ def test_a_pi_takes_no_vm_until_the_other_node_is_upgraded(tmp_path):
 
         network.stop([nuc])
         network.start(nuc)
+        network.wait_until_meshed(timeout_s=PATIENCE_S)
+        end_trial_period(nuc.client)
         wait_for(lambda: all(row["hypervisor"] for row in nuc.client.get("/v1/nodes")), what="the Pi offers VMs")
         formation("image", "build", hello, "--platform", "linux/arm64", timeout_s=PATIENCE_S)
         formation("vm", "create", "hello", "third", "--platform", "linux/arm64", timeout_s=PATIENCE_S)

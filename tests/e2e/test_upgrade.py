@@ -21,7 +21,9 @@ from unittest.mock import patch
 import pytest
 
 from formation import __version__
+from formation.api.node import FINISH_TRIAL_PERIOD
 from formation.cli.demo.local_network import LocalCluster, LocalNode
+from formation.client.node import Client
 from formation.core.manifest import read_draft
 from formation.state.machine.cluster.features import NEWEST_LEVEL
 from tests.chaos.users import copies_seen_by
@@ -110,6 +112,7 @@ def test_a_machine_joins_an_older_cluster_but_not_a_newer_one(tmp_path: Path, ve
         wait_for(lambda: first.sees("b"), what="the newer node has joined", timeout_s=PATIENCE_S)
         first.stop()
         first.start()
+        end_trial_period(Client(str(first.folder / "s")))
         wait_for(
             lambda: second.json("node", "list")[0]["feature_level"] == NEWEST_LEVEL,
             what="the level is recorded",
@@ -163,6 +166,8 @@ def test_an_app_and_its_copies_continue_through_an_upgrade(new: Commands, tmp_pa
         network.wait_until_meshed(timeout_s=PATIENCE_S)
         write_and_await_copy(node.name)
     assert versions(nodes) == [__version__] * len(nodes)
+    assert feature_level(nodes[0]) != NEWEST_LEVEL
+    end_trial_period(*(node.client for node in nodes))
     wait_for(lambda: set(map(feature_level, nodes)) == {NEWEST_LEVEL}, what="the level is recorded", timeout_s=PATIENCE_S)
 
     for commands in (new, old):
@@ -222,6 +227,7 @@ def test_a_cluster_upgrades_one_node_at_a_time(old: Commands, new: Commands, tmp
     network.start(downgraded)
     wait_for_name(network, vm_id, "web2")
     upgrade(3)
+    end_trial_period(*(node.client for node in nodes))
     address = wait_for_ipv4(new, vm_id)
     assert hypervisors_of(vm_id) == {hypervisor}
     assert old("vm", "exec", vm_id, "--", "cat", "/www/index.html", node=upgraded).stdout == "kept\n"
@@ -244,6 +250,11 @@ def wait_for_ipv4(formation: Commands, vm_id: str) -> str:
 
     wait_for(has_it, what="the guest has its IPv4 address", timeout_s=PATIENCE_S)
     return shown()
+
+
+def end_trial_period(*clients: Client) -> None:
+    for client in clients:
+        assert not client.post(FINISH_TRIAL_PERIOD, body={})["failed"]
 
 
 def feature_level(node: LocalNode) -> str:

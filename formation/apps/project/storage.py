@@ -43,7 +43,7 @@ def find_release(session: AppSession, number: int | None) -> AppRelease:
     if (release := next((each for each in app.releases if each.number == number), None)) is None:
         raise NotFoundError(f"{name} has no release {number}", hint=f"formation app history {name}")
     if not release.project:
-        hint = f"once all nodes have version {Capability.PROJECT_FILES.since}, formation up keeps them"
+        hint = f"formation up keeps them once all nodes have version {Capability.PROJECT_FILES.since} and no trial period"
         if others := [each.number for each in app.releases if each.project]:
             hint = f"release {others[-1]} has them; add --release {others[-1]}"
         raise NotFoundError(f"release {number} of {name} has not kept its files", hint=hint)

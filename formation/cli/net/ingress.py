@@ -27,7 +27,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.net.check import group
 from formation.cli.net.dns_credentials import read_credentials
-from formation.client.vm_request import nodes_older_than
+from formation.client.vm_request import check_trial_period, nodes_older_than
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.model.ingress import Publication, choose_private, choose_redirect, publication_in, why_not_published
 from formation.releases import Capability
@@ -283,6 +283,7 @@ def _redirects(cli: Cli, key: str, to: Publication, *, asked: bool | None, befor
 
 def _check_nodes(cli: Cli, capability: Capability, *, option: str) -> None:
     if older := nodes_older_than(capability.since, cli.client.fetch(LIST_NODES)):
+        check_trial_period(option, capability.since, cli.client.fetch(LIST_NODES))
         message = f"{option} needs version {capability.since} on all nodes; older: {', '.join(older)}"
         raise ConflictError(message, hint="upgrade those nodes, or leave the option out")
 

@@ -16,6 +16,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Format
 from formation.cli.framework.terminal_text import DataWriter
 from formation.cli.node.command import group
+from formation.core.model.trial_period import running_version
 
 
 def _condition(node: ShownNode) -> str:
@@ -35,7 +36,7 @@ def _promised_cpus(node: ShownNode) -> str:
 NODE_COLUMNS: tuple[Column[ShownNode], ...] = (
     Column("NODE", lambda node: node["name"]),
     Column("STATE", _condition, style=lambda node: "green" if node["live"] else "red", released="IS"),
-    Column("VERSION", lambda node: node["version"]),
+    Column("VERSION", lambda node: running_version(node["version"])),
     Column("VMS", lambda node: str(node["vms"])),
     Column("CPUS", _promised_cpus, released_text=lambda node: _promised(node, "vcpus")),
     Column("MEMORY", lambda node: _promised(node, "memory_mib") + "MiB"),

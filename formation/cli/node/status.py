@@ -16,6 +16,7 @@ from formation.cli.framework.key_warnings import print_key_warning
 from formation.cli.framework.output import PHASE_STYLES, Column, Format, printable
 from formation.core.errors import QuorumError, UnavailableError
 from formation.core.model.gpu import gpus_text
+from formation.core.model.trial_period import FINISH_COMMAND
 from formation.core.units import MIB, format_count, format_duration, format_size, parse_duration_s
 
 EXAMPLES = (
@@ -152,6 +153,13 @@ def _restores(status: Status) -> str:
     return "\n".join(f"{row['app']} from {row['target']}: {row['text']}" for row in status.get("drills", ()))
 
 
+def _trial_period(status: Status) -> str:
+    if not (periods := status.get("trial_periods")):
+        return ""
+    last, names = max(periods, key=lambda period: period["ends_on"]), ", ".join(sorted(period["node"] for period in periods))
+    return f"trial period of {last['version']} on {names} until {last['ends_on']}; to end it now: {FINISH_COMMAND}"
+
+
 STATUS_FIELDS: tuple[Column[Status], ...] = (
     Column("Node", _node),
     Column("Cluster", _network, released="Network"),
@@ -164,4 +172,5 @@ STATUS_FIELDS: tuple[Column[Status], ...] = (
     Column("Host", _host),
     Column("VMs", _vms),
     Column("Restores", _restores),
+    Column("Upgrade", _trial_period),
 )

@@ -9,8 +9,10 @@ import msgspec
 from msgspec.structs import replace
 
 from formation.api.apps import LIST_WORKFLOWS
+from formation.api.node import LIST_NODES
 from formation.backup.target.drills import EVERY_S, EVERY_S_MAX, EVERY_S_MIN, KIND, DrillRequest, workflow_name
 from formation.client.intents import Account, now_ms
+from formation.client.vm_request import check_trial_period
 from formation.core.errors import ConflictError, NotFoundError, UsageError
 from formation.core.event.packing import pack, unpack
 from formation.core.event.workflows import WorkflowEnded, WorkflowStarted
@@ -76,6 +78,7 @@ class DrillSchedule:
 
     def _check_available(self) -> None:
         if not self._is_available:
+            check_trial_period("restore drills", Capability.WORKFLOWS.since, self._account.api.fetch(LIST_NODES))
             message = f"restore drills need version {Capability.WORKFLOWS.since} on all nodes"
             raise ConflictError(message, hint="formation node list shows their versions")
 

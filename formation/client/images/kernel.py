@@ -13,6 +13,7 @@ from formation.api.node import GET_STATUS, ShownNode
 from formation.client.images.session import ImageSession, OnLine, ProgressLine, ignore_line
 from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError
 from formation.core.model.images.kernel import KernelChange, NodeKernel
+from formation.core.model.trial_period import running_version
 from formation.releases import Capability
 
 _KernelJob = Operation[ImageJob[KernelChanges]]
@@ -43,7 +44,7 @@ def change_kernels(
 
 
 def _change(session: ImageSession, job: _KernelJob, node: ShownNode, on_line: OnLine) -> tuple[KernelChange, ...]:
-    if not Capability.KERNEL_UPDATES.is_in(node["version"]):
+    if not Capability.KERNEL_UPDATES.is_in(running_version(node["version"])):
         raise UnavailableError(
             f"it runs Formation {node['version']}",
             hint=f"upgrade it to {Capability.KERNEL_UPDATES.since} or later, then try again",

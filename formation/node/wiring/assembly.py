@@ -13,6 +13,7 @@ from formation.node.advertise import Advertiser
 from formation.node.dispatch import Dispatch
 from formation.node.features.api.feature import api_feature
 from formation.node.features.backups.targets.service import BackupTargets
+from formation.node.features.cluster.trial_period import TrialKeeper
 from formation.node.features.dashboard.server import Dashboard
 from formation.node.features.guest.attach import Attach
 from formation.node.features.home_address.service import HomeAddresses
@@ -133,6 +134,7 @@ def assemble(
     survey = Survey(p2p=p2p, routes=routes, state=state, mesh=network.mesh, is_ingress=lambda: network.ingress.settings.is_on)
     submitter = IntentSubmitter(local, vm_views, vmm.why, vmm.conditions, vmm.reservations, pack)
     home_addresses = HomeAddresses(local, owners, network.routed)
+    trial_keeper = TrialKeeper(local)
     node = Node(
         settings=settings,
         key=key,
@@ -148,7 +150,8 @@ def assemble(
         vm_views=vm_views,
         survey=survey,
         dial_backs=DialBacks(p2p, routes, is_member=local.is_member),
-        advertiser=Advertiser(local, vmm, network.mesh),
+        trial_keeper=trial_keeper,
+        advertiser=Advertiser(local, vmm, network.mesh, trial_keeper.version),
         submitter=submitter,
         attach=Attach(local, vm_views, vmm.guests, vmm.jobs),
         forward=RequestForwarder(local),

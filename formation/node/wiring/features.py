@@ -70,7 +70,7 @@ def list_features(node: Node) -> list[Feature]:
         copies_feature(local, vmm.copies, vm_views),
         points_feature(local, vmm.copies, vmm.disks, pack, imports),
         backup_targets_feature(local, node.targets, vmm.copies, vmm.disks, vmm.folders, pack, imports, advertiser),
-        membership_feature(local, key, advertiser, survey, vmm.why, vmm.disks),
+        membership_feature(local, key, advertiser, survey, vmm.why, vmm.disks, node.trial_keeper, owners),
         sharing_feature(local, vmm, advertiser, owners),
         access_feature(local, owners, net, network.lan, routed, vmm.context.hypervisor, advertiser),
         ingress_feature(local, ingress, ingress_api, network.rotation, owners),

@@ -11,6 +11,7 @@ from formation.node.dispatch import Dispatch
 from formation.node.feature import Feature
 from formation.node.features.api.app import Application, make_api, serve_forwarded
 from formation.node.features.backups.targets.service import BackupTargets
+from formation.node.features.cluster.trial_period import TrialKeeper
 from formation.node.features.dashboard.server import Dashboard
 from formation.node.features.guest.attach import Attach
 from formation.node.features.home_address.service import HomeAddresses
@@ -55,6 +56,7 @@ class Node:
     vm_views: VmViews
     survey: Survey
     dial_backs: DialBacks
+    trial_keeper: TrialKeeper
     advertiser: Advertiser
     submitter: IntentSubmitter
     attach: Attach

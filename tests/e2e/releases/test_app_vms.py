@@ -12,7 +12,7 @@ from tests.e2e.conftest import Commands, hypervisors_of, wait_for
 from tests.e2e.releases.test_releases import session as session
 from tests.e2e.releases.test_releases import start_node
 from tests.e2e.test_client import logged_address
-from tests.e2e.test_upgrade import RELEASES_WITH_SEPARATE_VMS
+from tests.e2e.test_upgrade import RELEASES_WITH_SEPARATE_VMS, end_trial_period
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.deep("releases"), pytest.mark.timeout(1200)]
 with_apps = pytest.mark.parametrize("session", RELEASES_WITH_SEPARATE_VMS, indirect=True)
@@ -133,6 +133,7 @@ def play(session, commands, *scripts):
 
 def start_today(session):
     start_node(session.new)
+    end_trial_period(session.new.network.nodes[0].client)
     wait_for(lambda: session.new.json("node", "list")[0]["feature_level"] == NEWEST_LEVEL, what="the level is recorded")
 
 

@@ -12,7 +12,7 @@ from formation.releases import Capability
 from formation.state.machine.cluster.features import NEWEST_LEVEL
 from tests.e2e.conftest import ROOT, Commands, wait_for
 from tests.e2e.releases.test_releases import start_node
-from tests.e2e.test_upgrade import PATIENCE_S, RELEASES, checked_out, feature_level, make_checkpoint
+from tests.e2e.test_upgrade import PATIENCE_S, RELEASES, checked_out, end_trial_period, feature_level, make_checkpoint
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.deep("releases"), pytest.mark.timeout(1200)]
 
@@ -78,6 +78,7 @@ def test_a_target_is_checked_continued_restored_and_pruned(tmp_path, monkeypatch
 
         network.stop(network.nodes)
         start_node(new)
+        end_trial_period(network.nodes[0].client)
         wait_for(lambda: feature_level(network.nodes[0]) == NEWEST_LEVEL, what="the level is recorded", timeout_s=PATIENCE_S)
         assert new("key", "restore", "words", "copy", "-q").stdout == old("key", "show", "-q").stdout
         new("backup", "target", "check", "usb")
@@ -153,6 +154,7 @@ def test_a_backup_of_a_host_folder_is_read_restored_and_continued(tmp_path, monk
 
         network.stop(network.nodes)
         start_node(new)
+        end_trial_period(network.nodes[0].client)
         wait_for(lambda: feature_level(network.nodes[0]) == NEWEST_LEVEL, what="the level is recorded", timeout_s=PATIENCE_S)
         new("up", "--yes")
         shell(new, "echo second >/data/settings")

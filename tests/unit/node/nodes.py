@@ -43,7 +43,7 @@ from tests.unit.pack.images import HELLO, small_base
 START_MS = 1_800_000_000_000
 USER = KeyPair(b"u" * 32)
 OTHER = KeyPair(b"o" * 32)
-STARTED_BY_TESTS = {"advertisement", "IPv4 range", "backups", "owner settings", "notifications", "usage graphs"}
+STARTED_BY_TESTS = {"advertisement", "trial period", "IPv4 range", "backups", "owner settings", "notifications", "usage graphs"}
 CAPACITY = Resources(vcpus=8, memory_mib=8192, disk_gib=100)
 NO_IMAGE = "sha256:" + "0" * 64
 

@@ -22,6 +22,7 @@ from formation.client.backups.folders import folder_choices, folder_kinds, measu
 from formation.client.vm_request import nodes_older_than
 from formation.compose.definition import AppDefinition, HostFolder, ServiceDefinition
 from formation.compose.mapping.known_images import is_database
+from formation.core.model.trial_period import FINISH_COMMAND, awaited_period, describe_period
 from formation.core.share import folder_share_name
 from formation.core.spec.mirrors import GUESSED_STATE_SIZE_MAX_BYTES, FolderKind, mirror_of, written_host_paths
 from formation.core.units import format_names, format_size
@@ -98,7 +99,10 @@ def plan_kinds(
     if not uses:
         return KindPlan(has_mirror=had_mirror)
     if nodes_older_than(Capability.MIRRORS.since, session.nodes()):
-        note = f"state in host folders is protected like a volume once all nodes have version {Capability.MIRRORS.since}"
+        when = f"once all nodes have version {Capability.MIRRORS.since}"
+        if period := awaited_period(Capability.MIRRORS.since, (node["version"] for node in session.nodes())):
+            when = f"after {describe_period(period)}; {FINISH_COMMAND} ends it now"
+        note = f"state in host folders is protected like a volume {when}"
         return KindPlan(has_mirror=had_mirror, notes=(note,))
     apart = {path for path, users in uses.items() if _has_own_vm(users)}
     files = {path for path, users in uses.items() if _is_file(users)}

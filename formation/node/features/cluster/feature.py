@@ -14,10 +14,12 @@ from formation.node.features.cluster.leave_api import LeaveApi
 from formation.node.features.cluster.owner_keys import OwnerKeys
 from formation.node.features.cluster.proposer import Proposer
 from formation.node.features.cluster.recovery import RecoveryApi
+from formation.node.features.cluster.trial_period import TrialApi, TrialKeeper
 from formation.node.features.cluster.voter_api import VoterApi
 from formation.node.observability.doctor import Finding, Mark, ok
 from formation.node.observability.findings import some_names
 from formation.node.observability.network.risks import address_change_finding
+from formation.node.owner.settings import OwnerSettings
 from formation.node.queries.local import LocalNode
 from formation.node.queries.members import committee_tolerance
 from formation.node.queries.probes.survey import Survey
@@ -27,7 +29,14 @@ from formation.vmm.service.explanations import Explanations
 
 
 def membership_feature(
-    local: LocalNode, key: KeyPair, advertiser: Advertiser, survey: Survey, why: Explanations, disk_sets: DiskSets
+    local: LocalNode,
+    key: KeyPair,
+    advertiser: Advertiser,
+    survey: Survey,
+    why: Explanations,
+    disk_sets: DiskSets,
+    trial_keeper: TrialKeeper,
+    owners: OwnerSettings,
 ) -> Feature:
     """Declare the feature."""
     invitations, owner_keys = InvitationApi(local), OwnerKeys(local)
@@ -37,6 +46,7 @@ def membership_feature(
     return Feature(
         name="membership",
         tasks=[
+            Task("trial period", trial_keeper.run),
             Task("advertisement", advertiser.advertise),
             Task("advertisement", advertiser.follow_changes),
             Task("voter changes", Proposer(local).run),
@@ -48,6 +58,7 @@ def membership_feature(
             *VoterApi(local).routes(),
             *LeaveApi(local, why, disk_sets).routes(),
             *RecoveryApi(local, key).routes(),
+            *TrialApi(local, trial_keeper, owners, advertiser.publish_version).routes(),
         ],
         probes=[partial(survey.refresh, is_forced=True)],
         checks=[partial(_checks, local, survey)],

@@ -94,10 +94,10 @@ async def _reach(local: LocalNode, height: int) -> None:
 def check_approvals_usable(local: LocalNode) -> None:
     """Raise `ConflictError` while some member is too old to record approvals."""
     features, since = local.state.replica.state.features, VoterApproved.since
-    if not features.has(since):
-        raise ConflictError(needs_version(VoterApproved.verb, since, features.older_than(since).values()), hint=UPGRADE_HINT)
     # The write itself also considers versions that are not final yet.
     local.state.view.check_known(VoterApproved)
+    if not features.has(since):
+        raise ConflictError(needs_version(VoterApproved.verb, since, features.older_than(since).values()), hint=UPGRADE_HINT)
 
 
 async def obstacle_to(local: LocalNode, change: PendingChange) -> Obstacle | None:

@@ -137,6 +137,7 @@ async def test_an_account_can_access_only_its_own_guests(tmp_path: Path) -> None
     "path",
     [
         "/v1/cordon",
+        "/v1/trial-period/finish",
         "/v1/invitations",
         "/v1/invitations/owner-key",
         "/v1/voters",
