@@ -74,6 +74,7 @@ class Capability(Enum):
     NEIGHBOURS = "0.5.0", "A new app prefers the node of the apps with which it shares a network or a directory."
     OPEN_TRIALS = "0.5.0", "A trial without a limit of its own lasts as long as its service makes progress."
     PROJECT_FILES = "0.5.0", "A release keeps the files that it was made from."
+    REMOTE_UPGRADES = "0.5.0", "A node installs a wheel that its operator sends through the cluster."
     SHORT_MESH_TTL = "0.5.0", "A node's DNS answers with mesh addresses expire after a second."
 
     def __init__(self, since: str, _meaning: str) -> None:

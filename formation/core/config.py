@@ -105,6 +105,12 @@ SETTINGS: dict[str, Setting] = {
         [], "operators that may also use api_tcp to cordon and drain this node, ban peers, and act as its voter"
     ),
     "node.users": Setting([], "accounts that may use this node's API on api_tcp, in addition to the operators"),
+    "node.upgraders": Setting(
+        ["auto"],
+        "keys that may upgrade Formation here from another machine, and so run any code as the node's user; "
+        "auto: the key that set this machine up; []: none",
+        since="0.5.0",
+    ),
     "node.kademlia": Setting(
         "auto",
         "Kademlia mode: serve requests (server) or only send them (client); auto: server while publicly reachable",

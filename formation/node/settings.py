@@ -73,6 +73,8 @@ class NodeSettings:
     admins: frozenset[AccountId]
     users: frozenset[AccountId] = frozenset()
     """Accounts that may use the API on TCP, in addition to the operators."""
+    upgraders: frozenset[AccountId] | None = None
+    """The ids of the keys that may install code here; None selects the key that set this machine up."""
     kademlia: KadMode
     mdns: bool
     port_mapping: bool = False
@@ -132,6 +134,8 @@ class NodeSettings:
     trial_days: int = 7
     dashboard_worker: tuple[str, ...] = ()
     """The command that carries out the dashboard's actions. It is a client, so the program that starts the node names it."""
+    upgrade_command: tuple[str, ...] = ()
+    """Likewise, the command that upgrades this machine when it gets a wheel's path or `--undo`."""
     log_level: str
     log_format: str
 
@@ -166,6 +170,7 @@ def node_settings(merged: Mapping[str, Value]) -> NodeSettings:
         operators=_account_ids(value("operators"), "node.operators") | _account_ids(value("admins"), "node.admins"),
         admins=_account_ids(value("admins"), "node.admins"),
         users=_account_ids(value("users"), "node.users"),
+        upgraders=None if value("upgraders") == ["auto"] else _account_ids(value("upgraders"), "node.upgraders"),
         kademlia=value("kademlia"),
         mdns=value("mdns") == "on",
         port_mapping=value("port_mapping") == "on",

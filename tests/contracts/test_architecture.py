@@ -48,6 +48,7 @@ STATE_PURE = [name for name in MODULES if name.startswith("state/") and not name
 FORMFILE_PURE = [name for name in MODULES if name.startswith("pack/formfile/") and not name.endswith("passwords")]
 PLANNING_PURE = [name for name in MODULES if name.startswith("apps/planning/")]
 OTHER_PURE = """
+    cli/upgrade/cluster_plan
     backup/target/verification node/features/backups/targets/upkeep/findings vmm/copies/runner/own_space
     core/clock core/codec core/errors core/grants core/histogram core/ids core/intent
     core/event/__init__ core/event/nodes core/event/vms

@@ -46,6 +46,7 @@ FILES = {
         "node/features/backups/folder_tasks.py",
         "node/features/dashboard/handover.py",
         "node/features/dashboard/task_file.py",
+        "node/features/upgrade/runner.py",
         "pack/kernel/store.py",
         "vmm/copies/key_files.py",
         "vmm/copies/runner/bases.py",

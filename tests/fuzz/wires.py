@@ -45,6 +45,8 @@ from formation.node.features.apps.port_checks import PortCheck
 from formation.node.features.cluster.invitation_api import InvitationRequest
 from formation.node.features.cluster.join_wire import JoinRequest, JoinResponse
 from formation.node.features.home_address.service import Message as HomeMessage
+from formation.node.features.upgrade.authority import Install
+from formation.node.features.upgrade.feature import Piece, parse_report
 from formation.node.http.event_query import parse_event_query
 from formation.p2p.libp2p import yamux
 from formation.p2p.libp2p.gossipsub import take_rpcs
@@ -178,6 +180,10 @@ _JOIN = JoinRequest(
     redemption=InvitationRedeemed(invitation=KEY.public_key, name="attic", signature=bytes(64)),
     is_dry_run=True,
 )
+_UPGRADE_REPORT = b"""{"challenge": "c", "current": {"version": "0.5.0", "digest": ""}, "previous": null, "switched_ms": 0,
+"managed_by": "apt", "has_quorum": true, "is_level": true, "height": 1, "is_owned": false,
+"run": {"id": "b", "state": "failed", "lines": ["a"], "line_count": 1,
+"error": {"code": "host", "message": "m", "hint": ""}}}"""
 WIRES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
     **DOCKER_API,
     "HAProxy's statistics": (refusing(_take_statistics, ValueError), (_STATISTICS,)),
@@ -186,6 +192,9 @@ WIRES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
         struct_of(RoutedPort),
         (encode(RoutedPort("vm-a", 53, "udp", Ownership(account="a", key=bytes(32), signature=bytes(64)))),),
     ),
+    "piece of an upgrade": (struct_of(Piece), (encode(Piece(b"permit", 2, b"ab", True)),)),
+    "permit for an upgrade": (struct_of(Install), (encode(Install(challenge="c", name="formation-1.whl", digest="0" * 64)),)),
+    "report of an upgrade": (refusing(parse_report, DecodeError), (_UPGRADE_REPORT,)),
     "visit": (struct_of(Visit), (encode(Visit("vm-a", 53, "udp", None, bytes(4))),)),
     "port check": (
         struct_of(PortCheck),

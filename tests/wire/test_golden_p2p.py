@@ -40,6 +40,8 @@ from formation.node.features.cluster.join_wire import JoinRequest, JoinResponse
 from formation.node.features.guest.attach import AttachRequest, RunLogRequest, TimedRequest
 from formation.node.features.home_address.service import Message as HomeMessage
 from formation.node.features.images.relay import WorkRequest
+from formation.node.features.upgrade.authority import Install, Undo
+from formation.node.features.upgrade.feature import Piece
 from formation.node.features.vms.migrate import MigratePermit
 from formation.node.features.volumes.disks import DiskPermit
 from formation.node.features.workflows.api import ProgressRequest
@@ -92,6 +94,12 @@ GOLDEN = {
     "run_log_request": (encode(RunLogRequest(2, 9, b"")), "83020940"),
     "run_log_chunk": (encode(RunLogChunk(offset=9, data=b"")), "a264" + b"data".hex() + "4066" + b"offset".hex() + "09"),
     "guest_port": (encode(GuestPort("vm-" + "a" * 16, 80)), "82" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "1850"),
+    "upgrade_piece": (encode(Piece(b"permit", 2, b"ab", True)), "84" + "46" + b"permit".hex() + "02" + "426162" + "f5"),
+    "upgrade_install": (
+        encode(Install(challenge="c", name="n", digest="0" * 64)),
+        "a364" + b"name".hex() + "616e66" + b"digest".hex() + "7840" + "30" * 64 + "69" + b"challenge".hex() + "6163",
+    ),
+    "upgrade_undo": (encode(Undo(challenge="c")), "a169" + b"challenge".hex() + "6163"),
     "api_request": (
         encode(ForwardedRequest("GET", "/v1/status", "", b"permit")),
         "84" + "63" + b"GET".hex() + "6a" + b"/v1/status".hex() + "60" + "46" + b"permit".hex(),

@@ -139,6 +139,9 @@ def join(
     cli.out.remark(f"\nJoined cluster {welcome.manifest.name!r} as {chosen['node.name']!r}.")
     if isinstance(token, OwnerToken):
         cli.out.remark("This machine has the inviter's account, and can manage and recover its apps.")
+        cli.out.remark(
+            "That account's key can also upgrade Formation here, and so run any code; node.upgraders = [] forbids it."
+        )
         if remark := public_ports_remark(address):
             cli.out.remark(remark)
     if is_replacing:

@@ -167,8 +167,7 @@ class OwnerSettings:
             with trio.CancelScope(shield=True):
                 # Otherwise the next start would restore the first owner. Only this file may have that one's proof.
                 await self._write(self._owners)
-                with disk_errors(self._first_path):
-                    await trio.to_thread.run_sync(partial(self._first_path.unlink, missing_ok=True))
+                await trio.to_thread.run_sync(self._remove_first, account)
                 await self._write(owners)
             self._owners = owners
         self.on_change()
@@ -211,6 +210,14 @@ class OwnerSettings:
         if (owner := self._owners.get(account)) is None:
             raise DeniedError("the account does not own this node", hint="formation node accounts")
         return owner
+
+    def _remove_first(self, account: str) -> None:
+        """Another account's file stays, because it also says whose key may upgrade this machine."""
+        with contextlib.suppress(UnreadableFileError):
+            if (first := read_file(self._first_path, Ownership, fix="")) and first.account != account:
+                return
+        with disk_errors(self._first_path):
+            self._first_path.unlink(missing_ok=True)
 
     def _on_peer(self, node_id: NodeId, _is_up: bool) -> None:
         self._seen.pop(node_id, None)

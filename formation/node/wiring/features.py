@@ -33,6 +33,7 @@ from formation.node.features.sharing.feature import sharing_feature
 from formation.node.features.sleep.feature import sleep_feature
 from formation.node.features.state.feature import state_feature
 from formation.node.features.storage.feature import storage_feature
+from formation.node.features.upgrade.feature import upgrade_feature
 from formation.node.features.vms.feature import vms_feature
 from formation.node.features.volumes.feature import disks_feature
 from formation.node.features.workflows.feature import workflows_feature
@@ -78,6 +79,7 @@ def list_features(node: Node) -> list[Feature]:
         apps_feature(local, routed, network.local_names, ports_api, ingress, zone, survey, port_tests, vmm.gate, vmm.folders),
         docker_api_feature(Readers(local, net, vmm, pack, owners), SitesApi(local, vmm.secrets)),
         workflows_feature(local, node.workflows),
+        upgrade_feature(local, owners),
         notifications_feature(local, owners, node.notifier),
         dashboard_feature(local, key, owners, node.dashboard, overview, vmm.uses, ingress.certificate_for),
     ]

@@ -1,0 +1,1 @@
+"""Lets the person who runs this machine upgrade Formation on it from another one."""
