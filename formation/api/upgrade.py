@@ -35,7 +35,7 @@ class UpgradeRun(TypedDict):
     """The challenge that the request has used."""
     state: Literal["running", "succeeded", "failed"]
     lines: list[str]
-    """The end of the command's output."""
+    """The last of the command's messages."""
     line_count: int
     """How many lines it has printed in all."""
     error: NotRequired[UpgradeFailure]

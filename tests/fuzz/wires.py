@@ -193,7 +193,7 @@ WIRES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {
         (encode(RoutedPort("vm-a", 53, "udp", Ownership(account="a", key=bytes(32), signature=bytes(64)))),),
     ),
     "piece of an upgrade": (struct_of(Piece), (encode(Piece(b"permit", 2, b"ab", True)),)),
-    "permit for an upgrade": (struct_of(Install), (encode(Install(challenge="c", name="formation-1.whl", digest="0" * 64)),)),
+    "permit for an upgrade": (struct_of(Install), (encode(Install(challenge="c", digest="0" * 64)),)),
     "report of an upgrade": (refusing(parse_report, DecodeError), (_UPGRADE_REPORT,)),
     "visit": (struct_of(Visit), (encode(Visit("vm-a", 53, "udp", None, bytes(4))),)),
     "port check": (

@@ -115,8 +115,8 @@ def test_it_stops_at_the_first_failure_continues_and_goes_back(play, capsys):
         with pytest.raises(HostError, match=r"stopped at n[12]: the new version did not start"):
             await home.upgrade()
         assert (home.order[0], len(home.order)) == (3, 2)
-        out, err = capsys.readouterr()
-        assert [out.count(each) for each in ("upgraded", "failed", "not started")] == [1, 1, 2]
+        err = capsys.readouterr().err
+        assert [err.count(f"  {each}\n") for each in ("upgraded", "failed", "not started")] == [1, 1, 2]
         assert f"Failover can stop or move {APP} if" in err
         assert "no quorum" not in err
         await home.upgrade(is_undo=True)

@@ -96,8 +96,8 @@ GOLDEN = {
     "guest_port": (encode(GuestPort("vm-" + "a" * 16, 80)), "82" + "73" + b"vm-aaaaaaaaaaaaaaaa".hex() + "1850"),
     "upgrade_piece": (encode(Piece(b"permit", 2, b"ab", True)), "84" + "46" + b"permit".hex() + "02" + "426162" + "f5"),
     "upgrade_install": (
-        encode(Install(challenge="c", name="n", digest="0" * 64)),
-        "a364" + b"name".hex() + "616e66" + b"digest".hex() + "7840" + "30" * 64 + "69" + b"challenge".hex() + "6163",
+        encode(Install(challenge="c", digest="0" * 64)),
+        "a266" + b"digest".hex() + "7840" + "30" * 64 + "69" + b"challenge".hex() + "6163",
     ),
     "upgrade_undo": (encode(Undo(challenge="c")), "a169" + b"challenge".hex() + "6163"),
     "api_request": (

@@ -52,8 +52,7 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
 
         # The node removes systemd's variables from its environment, and a restart needs them again.
         environment = dict(os.environ)
-        chosen = replace(node_settings(settings), dashboard_worker=WORKER_COMMAND)
-        chosen = replace(chosen, upgrade_command=_upgrade_command(config, chosen.api_socket))
+        chosen = replace(node_settings(settings), dashboard_worker=WORKER_COMMAND, upgrade_command=_upgrade_command(config))
         set_up_logs(level=chosen.log_level, form=chosen.log_format)
 
         import trio
@@ -88,9 +87,8 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
 
 
-def _upgrade_command(config: Path | None, api_socket: Path) -> tuple[str, ...]:
-    """Return the command that upgrades this node's machine, whichever context its user has chosen."""
-    options = ("--host", str(api_socket), *(("--config", str(config.absolute())) if config else ()))
+def _upgrade_command(config: Path | None) -> tuple[str, ...]:
+    options = ("--config", str(config.absolute())) if config else ()
     return (sys.executable, "-P", "-m", "formation", "upgrade", "--local", "--yes", "--output", "json", *options)
 
 

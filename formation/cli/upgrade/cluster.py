@@ -15,7 +15,7 @@ from formation.api.node import GET_STATUS
 from formation.api.upgrade import InstalledVersion
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
-from formation.cli.framework.output import Column
+from formation.cli.framework.output import Column, table_lines
 from formation.cli.framework.terminal_text import printable
 from formation.cli.upgrade.cluster_plan import Cluster, Machine, Plan, describe_risk, make_plan, risk_of
 from formation.cli.upgrade.cluster_remote import POLL_S, Wheel, read_wheel, upgrade_remote
@@ -41,15 +41,13 @@ class Outcome(TypedDict):
     """What a machine runs at the end."""
 
     name: str
-    node_id: str
     version: str
-    digest: str
     result: str
 
 
 _COLUMNS: tuple[Column[Outcome], ...] = (
     Column("MACHINE", lambda row: row["name"]),
-    Column("VERSION", lambda row: _version_text({"version": row["version"], "digest": row["digest"]})),
+    Column("VERSION", lambda row: row["version"]),
     Column("RESULT", lambda row: row["result"]),
 )
 
@@ -207,8 +205,10 @@ class _Rollout:
             machine = machines.get(planned.node_id)
             unreported = InstalledVersion(version=machine.version if machine else "", digest="")
             current = machine.report["current"] if machine and machine.report else unreported
-            rows.append(Outcome(name=planned.name, node_id=planned.node_id, result=results[planned.node_id], **current))
-        self.cli.out.rows(rows, _COLUMNS, name="name")
+            rows.append(Outcome(name=planned.name, version=_version_text(current), result=results[planned.node_id]))
+        # The command's result is that of this machine, and a script expects only one.
+        for line in table_lines(rows, _COLUMNS, headers=True, color=False, crop=False):
+            self._say(line)
 
     def _say(self, line: str) -> None:
         """Other machines choose parts of these lines, and must not add one."""

@@ -24,6 +24,7 @@ from formation.cli.upgrade.cluster_plan import Machine
 from formation.cli.upgrade.cluster_survey import read_report, sign
 from formation.core.errors import FormationError, UnavailableError, error_from_code
 from formation.core.files.user_file import read_user_bytes
+from formation.core.model.trial_period import running_version
 from formation.core.units import format_duration
 from formation.releases import Capability
 
@@ -40,7 +41,6 @@ SILENT_VERSION_S = 30.0
 class Wheel:
     """A wheel in memory, so that every machine gets the same bytes."""
 
-    name: str
     data: bytes
     digest: str
 
@@ -48,7 +48,7 @@ class Wheel:
 def read_wheel(path: Path) -> Wheel:
     """Read a wheel. Raises UsageError."""
     data = read_user_bytes(path, size_max_bytes=WHEEL_SIZE_MAX_BYTES, hint="give a wheel of Formation")
-    return Wheel(name=path.name, data=data, digest=sha256(data).hexdigest())
+    return Wheel(data=data, digest=sha256(data).hexdigest())
 
 
 def upgrade_remote(cli: Cli, machine: Machine, wheel: Wheel | None) -> None:
@@ -59,7 +59,7 @@ def upgrade_remote(cli: Cli, machine: Machine, wheel: Wheel | None) -> None:
     else:
         for offset in range(0, len(wheel.data), PIECE_SIZE_MAX_BYTES):
             # One permit could expire during a slow upload.
-            permit = sign(cli, INSTALL_VERB, machine, challenge=challenge, name=wheel.name, digest=wheel.digest)
+            permit = sign(cli, INSTALL_VERB, machine, challenge=challenge, digest=wheel.digest)
             end = offset + PIECE_SIZE_MAX_BYTES
             data = b64encode(wheel.data[offset:end]).decode()
             _post(cli, machine, permit, offset=offset, data=data, is_last=end >= len(wheel.data))
@@ -109,5 +109,5 @@ def _runs_silent_version(cli: Cli, machine: Machine) -> bool:
     with suppress(FormationError):
         for node in cli.own_client.fetch(LIST_NODES):
             if node["node_id"] == machine.node_id:
-                return node["live"] and Capability.REMOTE_UPGRADES.is_absent_from(node["version"])
+                return node["live"] and Capability.REMOTE_UPGRADES.is_absent_from(running_version(node["version"]))
     return False

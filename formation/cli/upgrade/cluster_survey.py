@@ -12,6 +12,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.upgrade.cluster_plan import Cluster, Failover, Machine
 from formation.client.intents import sign_permit
 from formation.core.errors import FormationError
+from formation.core.model.trial_period import running_version
 from formation.core.own_names import own_name
 from formation.core.spec import FAILOVER_S_DEFAULT
 from formation.releases import Capability
@@ -26,7 +27,11 @@ def survey(cli: Cli, *, has_local: bool) -> Cluster:
     machines = {each: Machine(node_id=each, name=voters[each]["name"], version="", is_online=False) for each in voters}
     for node in client.fetch(LIST_NODES):
         machines[node["node_id"]] = Machine(
-            node_id=node["node_id"], name=node["name"], version=node["version"], is_online=node["live"], vm_count=node["vms"]
+            node_id=node["node_id"],
+            name=node["name"],
+            version=running_version(node["version"]),
+            is_online=node["live"],
+            vm_count=node["vms"],
         )
     known = machines.get(own["id"], Machine(node_id=own["id"], name=own["name"], version=""))
     machines[own["id"]] = replace(known, version=own["version"], is_online=True, is_connected=True, is_local=has_local)

@@ -41,9 +41,8 @@ class Install(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The body of a permit to install one wheel."""
 
     challenge: str
-    name: Annotated[str, msgspec.Meta(pattern=r"\Aformation-[0-9A-Za-z_.+!-]{1,120}\.whl\Z")]
-    """The wheel's file name, from which installers read its version."""
     digest: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
+    """The file's SHA-256."""
 
 
 _BODIES: dict[str, type[Read | Undo | Install]] = {READ_VERB: Read, UNDO_VERB: Undo, INSTALL_VERB: Install}

@@ -62,7 +62,7 @@ def main(directory: str, run_id: str, *command: str) -> None:
 
 
 def _follow(command: Sequence[str], run: UpgradeRun, path: Path) -> int:
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
+    with subprocess.Popen(command, stderr=subprocess.PIPE) as process:
         rest = b""
         for data in _output(process):
             *lines, rest = (rest + data).split(b"\n")
@@ -76,14 +76,14 @@ def _follow(command: Sequence[str], run: UpgradeRun, path: Path) -> int:
 
 
 def _output(process: subprocess.Popen[bytes]) -> Iterator[bytes]:
-    """Yield the output until the process has ended. A node that it has started may keep the pipe open for longer."""
-    assert process.stdout is not None
+    """Yield the messages until the process has ended. A node that it has started may keep the pipe open for longer."""
+    assert process.stderr is not None
     has_ended = False
     while not has_ended:
         time.sleep(SAVE_INTERVAL_S)
         has_ended = process.poll() is not None
         # One read empties a pipe.
-        if select.select([process.stdout], [], [], 0)[0] and (data := os.read(process.stdout.fileno(), 1 << 20)):
+        if select.select([process.stderr], [], [], 0)[0] and (data := os.read(process.stderr.fileno(), 1 << 20)):
             yield data
 
 

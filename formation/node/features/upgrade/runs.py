@@ -23,7 +23,7 @@ from formation.node.features.upgrade import runner
 from formation.packaging.manager import service_of
 
 DIRECTORY_NAME = "remote-upgrade"
-_UPLOAD_NAME = "upload"
+_UPLOAD_NAME, _WHEEL_NAME = "upload", "formation.whl"
 # The runner only has to start and fork.
 START_TIMEOUT_S = 20.0
 _AGAIN_HINT = "run the command again"
@@ -46,7 +46,7 @@ class Runs:
                     raise ConflictError("a piece of the wheel is missing, or another upload has begun", hint=_AGAIN_HINT)
                 file.write(data)
 
-    def accept(self, *, name: str, digest: str) -> Path:
+    def accept(self, digest: str) -> Path:
         """Return the complete wheel, which replaces any earlier one. Raises DeniedError unless it has this digest."""
         with disk_errors(self._upload):
             with self._upload.open("rb") as file:
@@ -54,9 +54,7 @@ class Runs:
             if found != digest:
                 self._upload.unlink()
                 raise DeniedError("the wheel that has arrived is not the one that was signed", hint=_AGAIN_HINT)
-            for earlier in self._directory.glob("*.whl"):
-                earlier.unlink()
-            return self._upload.rename(self._directory / name)
+            return self._upload.replace(self._directory / _WHEEL_NAME)
 
     def start(self, run_id: str, command: Sequence[str]) -> None:
         """Start a command that outlives this process and its systemd unit."""
@@ -101,7 +99,9 @@ class Runs:
         except DamagedFileError:
             # The next command replaces it.
             return None
-        if run is not None and run["state"] == "running" and not is_running:
+        if run is not None and is_running:
+            run["state"] = "running"
+        elif run is not None and run["state"] == "running":
             run["state"] = "failed"
             message = "the upgrade left no result, as after a power cut or on a full disk"
             run["error"] = {"code": HostError.code, "message": message, "hint": runner.THERE_HINT}

@@ -61,7 +61,7 @@ class Upgrades:
                 return
             await trio.to_thread.run_sync(partial(self._runs.receive, data, offset=offset))
             if is_last:
-                wheel = await trio.to_thread.run_sync(partial(self._runs.accept, name=wanted.name, digest=wanted.digest))
+                wheel = await trio.to_thread.run_sync(self._runs.accept, wanted.digest)
                 await self._start(str(wheel), digest=wanted.digest)
 
     async def _start(self, argument: str, *, digest: str = "") -> None:

@@ -25,7 +25,7 @@ from tests.unit.node.nodes import OTHER, USER, Nodes, eventually, now_ms
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
 
 RELAY, TARGET = 0, 1
-WHEEL, NAME = b"the code", "formation-0.6.0-py3-none-any.whl"
+WHEEL = b"the code"
 NEW_KEY = KeyPair(b"n" * 32)
 
 
@@ -71,7 +71,7 @@ async def read(nodes, signed=None, *, via=RELAY, **options):
 async def to_install(nodes, **changes):
     """The target's own socket tells anyone there the challenge."""
     challenge = (await read(nodes, via=TARGET)).json()["challenge"]
-    return permit(nodes, INSTALL_VERB, **{"challenge": challenge, "name": NAME, "digest": sha256(WHEEL).hexdigest()} | changes)
+    return permit(nodes, INSTALL_VERB, **{"challenge": challenge, "digest": sha256(WHEEL).hexdigest()} | changes)
 
 
 async def post(nodes, signed, *, via=RELAY, data=WHEEL, **fields):
@@ -87,7 +87,7 @@ async def test_the_key_that_set_a_machine_up_installs_a_wheel_through_another(tm
         assert not started
         assert (await post(nodes, signed, data=WHEEL[3:], offset=3)).status == 200
     (path,) = started
-    assert path == str(tmp_path / "n1/remote-upgrade" / NAME)
+    assert path == str(tmp_path / "n1/remote-upgrade/formation.whl")
     assert await trio.Path(path).read_bytes() == WHEEL
 
 
@@ -159,13 +159,6 @@ async def test_a_relay_cannot_alter_or_redirect_a_request(tmp_path, started):
         assert (await post(nodes, permit(nodes, READ_VERB))).status == 200
         assert not started
         assert (await post(nodes, signed)).status == 200
-
-
-@pytest.mark.parametrize("name", ["../formation-1.whl", "formation-1/../x.whl", "--undo", f"{NAME}\n"])
-async def test_a_wheels_name_is_only_a_file_name(tmp_path, started, name):
-    async with cluster(tmp_path) as nodes:
-        assert (await post(nodes, await to_install(nodes, name=name))).error() == (400, "usage")
-    assert not started
 
 
 async def test_the_replicated_state_can_revoke_a_key_but_not_grant_one(tmp_path, started):

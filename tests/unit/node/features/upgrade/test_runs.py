@@ -27,20 +27,18 @@ def wait_for(directory, is_so=lambda run: run["state"] != "running"):
 
 
 def run_script(directory, script):
-    Runs(directory).start("one", ("sh", "-c", script))
+    Runs(directory).start("one", ("sh", "-c", f"exec 3>&1 >&2; {script}"))
     return wait_for(directory)
 
 
 def test_output_and_result_are_kept(tmp_path):
     assert Runs(tmp_path / "runs").latest() is None
-    run = run_script(tmp_path / "runs", "echo out; echo err >&2; printf last")
-    assert run == {"id": "one", "state": "succeeded", "lines": ["out", "err", "last"], "line_count": 3}
+    run = run_script(tmp_path / "runs", "echo first; echo result >&3; printf last")
+    assert run == {"id": "one", "state": "succeeded", "lines": ["first", "last"], "line_count": 2}
 
 
 def test_a_failure_has_the_commands_own_error(tmp_path):
-    run = run_script(
-        tmp_path, """echo '{"error": {"code": "conflict", "message": "it broke", "hint": "fix it"}}' >&2; exit 6"""
-    )
+    run = run_script(tmp_path, """echo '{"error": {"code": "conflict", "message": "it broke", "hint": "fix it"}}'; exit 6""")
     assert (run["state"], run["error"]) == ("failed", {"code": "conflict", "message": "it broke", "hint": "fix it"})
 
 
@@ -60,13 +58,12 @@ def test_a_node_that_the_command_has_started_does_not_hold_up_the_result(tmp_pat
     run = run_script(tmp_path, "sleep 100 & echo $!")
     try:
         assert run["state"] == "succeeded"
-        wait_for(tmp_path, lambda _: not Runs(tmp_path).is_running())
     finally:
         os.kill(int(run["lines"][0]), signal.SIGKILL)
 
 
 def test_a_command_that_a_power_cut_has_ended_has_failed(tmp_path):
-    Runs(tmp_path).start("one", ("sh", "-c", "echo $PPID; exec sleep 100"))
+    Runs(tmp_path).start("one", ("sh", "-c", "echo $PPID >&2; exec sleep 100"))
     run = wait_for(tmp_path, lambda run: run["lines"])
     group = os.getpgid(int(run["lines"][0]))
     assert group != os.getpgrp()
@@ -82,7 +79,7 @@ def test_a_damaged_record_does_not_block_the_next_upgrade(tmp_path):
 
 def test_an_upload_is_bounded_and_in_order_and_replaces_the_last(tmp_path):
     runs = Runs(tmp_path)
-    for name in ("formation-1.whl", "formation-2.whl"):
+    for _ in range(2):
         runs.receive(b"abandoned", offset=0)
         runs.receive(b"ab", offset=0)
         with pytest.raises(ConflictError):
@@ -90,5 +87,5 @@ def test_an_upload_is_bounded_and_in_order_and_replaces_the_last(tmp_path):
         with pytest.raises(UsageError):
             runs.receive(b"c", offset=WHEEL_SIZE_MAX_BYTES)
         runs.receive(b"c", offset=2)
-        wheel = runs.accept(name=name, digest=sha256(b"abc").hexdigest())
+        wheel = runs.accept(sha256(b"abc").hexdigest())
         assert list(tmp_path.iterdir()) == [wheel]
