@@ -12,6 +12,7 @@ nox -s chaos -- --duration 2h --seed 7      inject faults into real nodes and VM
 nox -s debian13 -- COMMAND                  run a command on this checkout in a clean Debian 13
 nox -s kvm                                  run VMs on KVM with each hypervisor, if need be inside an emulated machine
 nox -s arm64                                run a node in an emulated Raspberry Pi, beside nodes of this machine
+nox -s qualify -- --for 110m                build the wheel and the package from one commit, and run every test on them
 nox -s audit                                audit dependencies, scan for secrets, write a bill of materials
 nox -s lock                                 update requirements.lock after changing pyproject.toml
 """
@@ -35,6 +36,9 @@ WORKERS = str(min(2, os.cpu_count() or 1))
 # A tier has two more: one for tests that mostly wait, and one at low priority. See tests/runner/schedule.py.
 TIER_WORKERS = str(int(WORKERS) + 2)
 LINT_COMMANDS = (("ruff", "check", "--output-format=concise", "."), ("ruff", "format", "--check", "."))
+STATIC_CHECKS = (*LINT_COMMANDS, ("lint-imports",), ("mypy",))
+# pytest would otherwise look for its settings beside any argument that exists as a path, such as the file of `--costs`.
+TIER_OPTIONS = ("-q", "--durations=60", "--continue-on-collection-errors", "--config-file=pyproject.toml")
 # The demo also receives Ctrl-C, and needs time to stop its nodes and guests.
 CLEAN_UP_S = 40.0
 # Without cached bytecode, each pytest worker spends 20 s on rewriting assertions, and test processes recompile their modules.
@@ -66,7 +70,7 @@ def deep(session: nox.Session) -> None:
 def _check_and_test(session: nox.Session, tier: str) -> None:
     """Run the static checks beside the tests, and fail only after both have finished."""
     with ThreadPoolExecutor(1) as pool:
-        results = pool.map(_check, (*LINT_COMMANDS, ("lint-imports",), ("mypy",)))
+        results = pool.map(_check, STATIC_CHECKS)
         try:
             _run_tier(session, tier)
         finally:
@@ -85,9 +89,7 @@ def _check(command: tuple[str, ...]) -> str:
 def _run_tier(session: nox.Session, tier: str, *arguments: str) -> None:
     # One collection fills the bytecode cache for all workers. The test run reports any error in it.
     _capture(("pytest", "--collect-only"))
-    options = (f"--tier={tier}", "-q", "-n", TIER_WORKERS, "--durations=60", "--continue-on-collection-errors")
-    # pytest would otherwise look for its settings beside any argument that exists as a path, such as the file of `--costs`.
-    arguments = ("--config-file=pyproject.toml", *arguments)
+    options = (f"--tier={tier}", "-n", TIER_WORKERS, *TIER_OPTIONS)
     # The order of a set of strings depends on the hash seed.
     env = {"PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED", "0")}
     session.run("pytest", *options, *arguments, *session.posargs, env=env, interrupt_timeout=CLEAN_UP_S)
@@ -181,6 +183,12 @@ def kvm(session: nox.Session) -> None:
 def arm64(session: nox.Session) -> None:
     """Run a node in an emulated Raspberry Pi, in a cluster with nodes of this machine. See docs/reference/install.md."""
     session.run("python", "-m", "tests.arm64", *session.posargs, interrupt_timeout=CLEAN_UP_S, terminate_timeout=CLEAN_UP_S)
+
+
+@nox.session
+def qualify(session: nox.Session) -> None:
+    """Build the wheel and the Debian package from one commit, and run every test on them. See docs/internals/qualify.md."""
+    session.run("python", "-m", "tests.qualify", *session.posargs, interrupt_timeout=CLEAN_UP_S, terminate_timeout=CLEAN_UP_S)
 
 
 # Default time per target. New coverage is rare after this.

@@ -76,9 +76,9 @@ def _history() -> str:
 def _install(prefix: Path) -> None:
     prefix.chmod(0o700)
     make_root(root := prefix / "root")
-    # Debian has no micromamba, which some deep parts need.
-    if micromamba := shutil.which("micromamba"):
-        shutil.copy(micromamba, root / "usr/local/bin")
+    # Debian has no micromamba, which some deep parts need, and its Node.js is too old for js-libp2p.
+    for program in filter(None, map(shutil.which, ("micromamba", "node"))):
+        shutil.copy(program, root / "usr/local/bin")
     subprocess.run(command_in(root, "./bootstrap", "install"), check=True)
     # A machine that has a clone has these too.
     subprocess.run(command_in(root, "apt-get", "install", "-qq", "--no-install-recommends", "git", "curl"), check=True)

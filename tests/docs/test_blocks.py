@@ -31,6 +31,7 @@ _NOT_TYPED = {
     "docs/internals/contributing.md: ./bootstrap kvm": "too slow without KVM; kvm/test_checks.py tests its checks",
     "docs/internals/contributing.md: FORMATION_REWRITE_SCRIPTS=1 pytest": "it rewrites what tests compare with",
     "docs/internals/contributing.md: FORMATION_REWRITE_DOCS=1 pytest": "it rewrites what tests compare with",
+    "docs/internals/qualify.md: ./bootstrap qualify": "it runs all tests; tests/qualify tests the runner",
     "docs/internals/chaos.md: ./bootstrap chaos": "hours; e2e/test_chaos.py is a short run",
     "bench/README.md: ./bootstrap bench": "an hour, and it rewrites the figures; tests/bench runs tiny sizes",
     "docs/reference/install.md: formation context": "it needs a second machine; e2e/test_laptop.py runs them through an sshd",
