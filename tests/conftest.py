@@ -31,6 +31,8 @@ pytest_plugins = ["tests.runner.virtual_time"]
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# A developer's own node may have been installed from this checkout, whose `formation` would then run that version.
+os.environ["FORMATION_INSTALLATION"] = "/nonexistent/formation"
 # The default formatter highlights the source of every frame, which takes seconds for each logged exception.
 structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.plain_traceback
 # At the default threshold, the garbage collector takes 5 % of a test's time.

@@ -33,11 +33,11 @@ from formation.state.proofs.bundles import (
     verify_op,
     verify_state,
 )
+from formation.state.repair.replay import replay
 from formation.state.replica.abstention import Abstention
-from formation.state.replica.replica import REPLAY_ERRORS, empty_replica
+from formation.state.replica.replica import empty_replica
 from formation.state.replica.snapshot_join import Snapshot
 from formation.state.store.disk import DiskStore
-from formation.state.store.interface import DamagedStoreError
 from formation.state.store.replacement import is_lost, replace_store
 
 
@@ -109,14 +109,7 @@ def _install(found: StateEvidence, data_dir: Path, key: KeyPair) -> None:
     store = DiskStore(folder)
     store.open(bytes(network_id))
     try:
-        loaded = store.load()
-        try:
-            repeat_count = replica.recover_checkpoint(loaded.meta, loaded.buckets)
-            for index, record in enumerate(loaded.records):
-                replica.recover(record, is_repeat=index < repeat_count)
-        except REPLAY_ERRORS as exc:
-            raise DamagedStoreError(f"cannot read the state store {folder}: {exc}") from exc
-        replica.finish_recovery()
+        replay(replica, store.load(), name=str(folder))
         if replica.state.height >= found.ref.height:
             raise ConflictError(
                 f"the state store is already at height {replica.state.height}; the file is at {found.ref.height}",

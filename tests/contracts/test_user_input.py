@@ -32,8 +32,8 @@ MAY_READ = {
     "cli/demo/local_network.py": "its nodes' logs, and /proc",
     "cli/demo/machines.py": "the configuration that its own init or join wrote",
     "cli/node/bugreport.py": "key files, to remove their content from the report",
-    "cli/node/install.py": "/proc",
-    "cli/node/service_plan.py": "/proc",
+    "cli/service/plan.py": "/proc",
+    "cli/service/runner.py": "/proc, and the node's log",
 }
 DIRECT_WRITE = re.compile(r"(?<![\w.])print\(|std(out|err)\.(write|buffer)|typer\.s?echo|styled_line\(")
 MAY_WRITE = {

@@ -19,6 +19,7 @@ _TYPED_BY = {
     "founders": "docs/test_founding.py",
     "chaos": "e2e/test_chaos.py",
     "debian": "packaging/test_deb.py",
+    "clone": "packaging/test_upgrade.py",
     "podman": "packaging/test_container.py",
 }
 # Keyed by the page and the block's first two words.

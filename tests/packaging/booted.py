@@ -74,6 +74,11 @@ class Booted:
         self._power.close()
         self._boot()
 
+    def cut_power(self) -> None:
+        """Kill all of the machine's processes at once, and boot it again."""
+        self._power.close()
+        self._boot()
+
     def type(self, *lines: str) -> str:
         """Run the lines in a root shell and return their output. Each must succeed."""
         done = self._run(*lines)

@@ -33,6 +33,7 @@ MEMORY 192
 DISK 1
 ENTRYPOINT ["sh", "-c", "trap 'sleep 2; echo stopped >>/stops; exit' TERM; touch /stops /dev/up; sleep 1d & wait"]
 """
+_ENTRY = "from formation.cli.entry import main; main()"
 _INSIDE = "formation vm exec diary --"
 _BOOT_ID = f"{_INSIDE} cat /proc/sys/kernel/random/boot_id"
 _BY_HAND = "nohup formation node >>node.log 2>&1 & formation status --wait 3m"
@@ -65,19 +66,23 @@ def tree(base: Path) -> Iterator[Path]:
 @pytest.fixture(scope="module")
 def machine(tree: Path) -> Iterator[Booted]:
     """Both users have run `formation node &`, and have a guest."""
-    shutil.copytree(ROOT / "formation", tree / CLONE[1:] / "formation")
+    for name in ("formation", "examples", "peers"):
+        shutil.copytree(ROOT / name, tree / CLONE[1:] / name)
+    for name in ("pyproject.toml", "requirements.lock", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, tree / CLONE[1:])
     for name in ("/srv/diary", "/srv/disk", DISK):
         (tree / name[1:]).mkdir()
     (tree / "srv/diary/Formfile").write_text(_FORMFILE)
     (tree / "etc/fstab").write_text(f"/srv/disk {DISK.replace(' ', chr(92) + '040')} none bind,nofail\n")
     (tree / "etc/sudoers.d/alice").write_text("alice ALL=(ALL) NOPASSWD: ALL\n")
     (tree / "usr/local/bin/formation").write_text(
-        f'#!/bin/sh\nexec {shlex.quote(CLONE)}/.venv/bin/python -P -m formation "$@"\n'
+        f'#!/bin/sh\nexec {shlex.quote(CLONE)}/.venv/bin/python -P -c "{_ENTRY}" "$@"\n'
     )
     with booted(tree) as made:
         made.type(
             "chmod 755 /usr/local/bin/formation; useradd --create-home --shell /bin/bash alice",
-            f"cd {shlex.quote(CLONE)}; python3 -m venv .venv; .venv/bin/python -m pip install -q {_OFFLINE} formation",
+            f"cd {shlex.quote(CLONE)}; python3 -m venv .venv",
+            f".venv/bin/python -m pip install -q {_OFFLINE} formation hatchling",
             # As in an editable installation.
             f".venv/bin/python -m pip uninstall -qy formation; pwd > .venv/lib/{PYTHON}/site-packages/formation.pth",
             login("alice", f"pipx install --pip-args='{_OFFLINE}' formation"),

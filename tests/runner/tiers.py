@@ -21,6 +21,7 @@ DEEP_PARTS = (
     "vms",
     "clusters",
     "releases",
+    "upgrade",
     "network",
     "homes",
     "guide",

@@ -93,6 +93,7 @@ SECTIONS = {
         "init": _entry("Set up keys, configuration and cluster.", "init"),
         "join": _entry("Join a cluster with an invitation.", "cluster.join"),
         "node": _entry("Run a node, or inspect nodes.", "node.command node.install node.show node.sharing node.household"),
+        "upgrade": _entry("Upgrade Formation, and undo that if it fails.", "upgrade.command"),
         "config": _entry("Show this machine's settings.", "node.config"),
         "cordon": _entry("Stop placing VMs on this node.", "node.cordon"),
         "uncordon": _entry("Resume placing VMs on this node.", "node.cordon"),
@@ -122,7 +123,7 @@ FRONT = {
     ("dashboard", "top"): "Watch your apps in a browser or a terminal.",
     ("notify",): "Get a message when something fails.",
     ("cluster", "join"): "Invite another machine, or join a cluster.",
-    ("node", "vm"): "Manage machines and single VMs.",
+    ("node", "upgrade", "vm"): "Manage machines, Formation itself and single VMs.",
 }
 """The commands in `formation --help`, which must fit on a screen of 24 lines."""
 CONTENTS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}

@@ -52,6 +52,9 @@ def run_node(
     shut_down_guests: Annotated[
         bool, typer.Option("--shut-down-guests", help="Shut down the guests of the stopped node, and exit.")
     ] = False,
+    check: Annotated[
+        bool, typer.Option("--check", help="Open a copy of the node's state with this version, and exit.")
+    ] = False,
 ) -> None:
     """Run a node in the foreground.
 
@@ -78,7 +81,9 @@ def run_node(
     }
     from formation.cli.node import run as node
 
-    if shut_down_guests and not print_config:
+    if check and not print_config:
+        cli.out.line(f"This version opens the settings and the state, at height {node.check(flags, config=cli.config)}.")
+    elif shut_down_guests and not print_config:
         node.shut_down_guests(flags, config=cli.config)
     else:
         node.run(flags, config=cli.config, print_config=print_config)

@@ -7,10 +7,8 @@ root does what that user may not do, and then repeats the command as that user.
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -21,10 +19,12 @@ import typer
 
 from formation.cli.framework.command import command
 from formation.cli.framework.context import Cli
-from formation.cli.node import service_plan
-from formation.cli.node.closing_ports import warn_of_closing_ports
 from formation.cli.node.command import group
+from formation.cli.service import plan
+from formation.cli.service.closing_ports import has_arriving_data, warn_of_restart
+from formation.cli.service.runner import ServiceRunner, stop_process, wait_until
 from formation.core.errors import DeniedError, HostError, UsageError
+from formation.packaging.location import MODULE_ARGUMENTS, isolated
 from formation.packaging.manager import (
     JOB_TIMEOUT_S,
     USER_STOP_S_MIN,
@@ -35,17 +35,13 @@ from formation.packaging.manager import (
     user_stop_s,
     with_sudo,
 )
-from formation.packaging.units import MARK, MOUNTS_FILES, NODE_UNIT, STOP_TIMEOUT_S, UNITS
+from formation.packaging.units import GUESTS_UNIT, MARK, MOUNTS_FILES, NODE_UNIT, STOP_TIMEOUT_S, UNITS
 
 if TYPE_CHECKING:
     from pwd import struct_passwd
 
 _INSTALL_EXAMPLES = ("formation node install", "formation node install --dry-run     show the steps and the units")
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would be done, and change nothing.")]
-# A node stops within 8 s, and a user's systemd starts within one.
-_WAIT_S = 60.0
-_POLL_S = 0.1
-_LOG_LINE_COUNT = 15
 _START = f"start {NODE_UNIT}, and wait for the node"
 # Drop-ins apply in the order of their names, and Ubuntu's is timeout.conf.
 _USER_STOP_FILE = "user@{}.service.d/wait-for-formation.conf"
@@ -55,12 +51,14 @@ Steps = list[tuple[str, Callable[[], object]]]
 
 
 @command(group, "install", examples=_INSTALL_EXAMPLES, output=False, common=False)
-def install(cli: Cli, dry_run: DryRun = False) -> int:
+def install(
+    cli: Cli, dry_run: DryRun = False, units_only: Annotated[bool, typer.Option("--units-only", hidden=True)] = False
+) -> int:
     """Run the node as a systemd service.
 
     The service starts now and at every boot, and shuts guests down cleanly before the machine does. It keeps your settings,
     keys and data, and takes over from a running `formation node` without stopping VMs. The command returns when the node is
-    ready. Run it again after an upgrade.
+    ready. The node runs from a copy of Formation, which only `formation upgrade` and this command change.
     """
     from formation.cli.actions.identity import Identity
 
@@ -77,13 +75,16 @@ def install(cli: Cli, dry_run: DryRun = False) -> int:
         )
     Identity(cli.settings, cli.config_file).check_key()
     manager = Manager(os.geteuid())
-    other_pid = service_plan.node_to_replace(cli, manager)
-    files = service_plan.wanted_files(cli, manager, other_pid)
+    other_pid = plan.node_to_replace(cli, manager)
+    files = plan.wanted_files(cli, manager, other_pid)
+    if units_only:
+        _perform(cli, _file_steps(manager, files), is_dry_run=dry_run)
+        return 0
+    if not plan.is_packaged(manager) and (command := _take_origin(cli, is_dry_run=dry_run)):
+        return subprocess.call((*command, "node", "install", *plan.config_options(cli)), env=isolated(os.environ))
     steps = _install_steps(manager, files, other_pid)
     if any(description == _START for description, _ in steps):
-        warn_of_closing_ports(cli)
-        if _has_arriving_data(cli):
-            cli.out.warn("data is still being restored here, and the VMs that use it pause until the node has restarted")
+        warn_of_restart(cli)
     _perform(cli, steps, is_dry_run=dry_run)
     if dry_run:
         for name in (*UNITS, MOUNTS_FILES[0]):
@@ -93,7 +94,7 @@ def install(cli: Cli, dry_run: DryRun = False) -> int:
     cli.out.remark("The node is ready. It starts at boot, and its guests shut down with the machine.")
     if manager.uid and (stop_s := user_stop_s(manager.uid)) < USER_STOP_S_MIN:
         cli.out.warn(f"at shutdown, this system kills your guests after {stop_s:.0f} s. To fix that: {with_sudo('install')}")
-    cli.out.hint(f"\nNext: formation status\n      {' '.join(_journal(manager))}      (the node's log)")
+    cli.out.hint(f"\nNext: formation status\n      {' '.join(ServiceRunner(manager).journal)}      (the node's log)")
     return 0
 
 
@@ -111,11 +112,11 @@ def uninstall(cli: Cli, dry_run: DryRun = False) -> int:
         status = _repeat_as(user, cli, "uninstall", is_dry_run=dry_run)
         _perform(cli, [] if status else _file_steps(manager, {_USER_STOP_FILE.format(user.pw_uid): None}), is_dry_run=dry_run)
         return status
-    if not has_units and not service_plan.is_packaged(manager):
+    if not has_units and not plan.is_packaged(manager):
         cli.out.remark("formation node install has made no service for this user.")
         return 0
-    files = dict.fromkeys(filter(manager.is_ours, service_plan.FILES))
-    if _has_arriving_data(cli):
+    files = dict.fromkeys(filter(manager.is_ours, plan.FILES))
+    if has_arriving_data(cli):
         cli.out.warn(
             "data is still being restored here; the VMs that use it end as in a power cut, and it resumes with the node"
         )
@@ -133,10 +134,19 @@ def uninstall(cli: Cli, dry_run: DryRun = False) -> int:
     return 0
 
 
-def _has_arriving_data(cli: Cli) -> bool:
-    from formation.backup.incomplete_disk import RECORDS_FOLDER
+def _take_origin(cli: Cli, *, is_dry_run: bool) -> tuple[str, ...] | None:
+    """Install the code of the clone or of pip if it is new. Return the command of a new version that now runs the node."""
+    from formation.cli.upgrade.machine import this_machine
 
-    return any(Path(cli.path("node.data_dir"), "vms", RECORDS_FOLDER).glob("*.json"))
+    with this_machine(cli, is_sure=True) as machine:
+        if (wheel := machine.new_origin_wheel()) is None:
+            return None
+        if is_dry_run:
+            cli.out.line(f"would install {wheel.identity.label} in {machine.installation.versions}")
+            return None
+        has_switched = machine.upgrade(wheel, restarts_unchanged=False)
+        current = machine.installation.copy()
+        return current.command if has_switched and current and current.can_upgrade else None
 
 
 def _check_systemd(*, hint: str) -> None:
@@ -162,7 +172,7 @@ def _install_steps(manager: Manager, files: Mapping[str, str | None], other_pid:
         # Unlike enable, this replaces a link to the unit of an earlier installation.
         steps.append((f"enable {NODE_UNIT}", partial(manager.control, "reenable", NODE_UNIT)))
     if other_pid is not None:
-        steps.append((f"stop the running node (pid {other_pid}); its VMs keep running", partial(_stop, other_pid)))
+        steps.append((f"stop the running node (pid {other_pid}); its VMs keep running", partial(stop_process, other_pid)))
     if lingering or writing or other_pid is not None or manager.show(NODE_UNIT, "ActiveState") != "active":
         steps.append((_START, partial(_start, manager)))
     return steps
@@ -172,7 +182,7 @@ def _file_steps(manager: Manager, files: Mapping[str, str | None]) -> Steps:
     steps: Steps = [
         (
             f"{'remove' if text is None else 'write'} {manager.directory / name}",
-            partial(manager.write, name, text, mode=0o600 if name == service_plan.PRIVATE_FILE else 0o644),
+            partial(manager.write, name, text, mode=0o600 if name == plan.PRIVATE_FILE else 0o644),
         )
         for name, text in files.items()
         if manager.read(name) != text
@@ -189,56 +199,27 @@ def _linger_steps(uid: int) -> Steps:
                 f"cannot make your services start at boot: {exc.message}",
                 hint=f"run {with_sudo('install')}, or have root run loginctl enable-linger {uid}",
             ) from None
-        _wait_until(
+        wait_until(
             lambda: Manager(0).show(f"user@{uid}.service", "ActiveState") == "active", what="your systemd has not started"
         )
 
     return [] if is_lingering(uid) else [("enable lingering, so that the user's services start at boot", enable)]
 
 
-def _stop(pid: int) -> None:
-    def has_exited() -> bool:
-        with suppress(OSError):
-            # A zombie has no command line.
-            return not Path(f"/proc/{pid}/cmdline").read_bytes()
-        return True
-
-    with suppress(ProcessLookupError):
-        os.kill(pid, signal.SIGTERM)
-        # The shell may have suspended it.
-        os.kill(pid, signal.SIGCONT)
-    _wait_until(has_exited, what=f"the running node (pid {pid}) has not stopped")
-
-
-def _wait_until(is_done: Callable[[], bool], *, what: str) -> None:
-    deadline_s = time.monotonic() + _WAIT_S
-    while not is_done():
-        if time.monotonic() > deadline_s:
-            raise HostError(f"{what} after {_WAIT_S:.0f} s", hint="see journalctl -n 50, then run the command again")
-        time.sleep(_POLL_S)
-
-
 def _start(manager: Manager) -> None:
-    since, cause = f"--since=@{time.time():.0f}", ""
+    runner, cause = ServiceRunner(manager), ""
     with suppress(HostError):
-        manager.control("reset-failed", *UNITS)
+        manager.control("reset-failed", GUESTS_UNIT)
+    runner.prepare_start()
     try:
         manager.control("restart", NODE_UNIT, timeout_s=JOB_TIMEOUT_S)
     except HostError as exc:
         cause = exc.message
     if cause or manager.show(NODE_UNIT, "ActiveState") != "active":
-        with suppress(HostError):
-            options = ("--quiet", "--output=cat", f"--lines={_LOG_LINE_COUNT}", since)
-            lines = run(*_journal(manager), *options, env=manager.environment).splitlines()
-            cause = "; ".join(line for line in lines if line.startswith(("Error:", "Hint:"))) or cause
         raise HostError(
-            f"the service is installed, but its node did not start: {cause or 'systemd skipped it'}",
-            hint=f"see {' '.join(_journal(manager))}, then run the command again",
+            f"the service is installed, but its node did not start: {runner.last_error() or cause or 'systemd skipped it'}",
+            hint=f"see {' '.join(runner.journal)}, then run the command again",
         )
-
-
-def _journal(manager: Manager) -> tuple[str, ...]:
-    return ("journalctl", *manager.options, "-u", "formation")
 
 
 def _user_behind_root(cli: Cli) -> struct_passwd | None:
@@ -262,7 +243,7 @@ def _repeat_as(user: struct_passwd, cli: Cli, verb: str, *, is_dry_run: bool) ->
     options = (*(("--dry-run",) if is_dry_run else ()), *(("--config", str(cli.config)) if cli.config else ()))
     try:
         return subprocess.call(
-            (sys.executable, "-P", "-m", "formation", "node", verb, *options),
+            (sys.executable, *MODULE_ARGUMENTS, "node", verb, *options),
             env=os.environ | own | {"XDG_RUNTIME_DIR": f"/run/user/{user.pw_uid}"},
             user=user.pw_uid,
             group=user.pw_gid,

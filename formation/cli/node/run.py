@@ -129,6 +129,21 @@ def _identity(settings: dict[str, Value], config: Path | None) -> Identity:
     return Identity(settings, config or config_path(os.environ, is_root=os.geteuid() == 0))
 
 
+def check(flags: dict[str, Any], *, config: Path | None) -> int:
+    """Load all that a start loads, and return the height of a copy of the state. Raises FormationError."""
+    from formation.node.observability.logs import set_up_logs
+    from formation.node.settings import node_settings
+
+    settings = node_settings(load_settings(flags, config=config))
+    set_up_logs(level="error", form="auto", is_for_good=False)
+
+    from formation.node.state_check import check_state
+    from formation.node.wiring.adapters import import_libp2p
+
+    import_libp2p()
+    return check_state(settings)
+
+
 def repair_state(flags: dict[str, Any], *, config: Path | None, is_alone: bool, is_dry_run: bool) -> dict[str, Any]:
     """Repair a stopped node's store, and return the report. Raises FormationError."""
     from formation.node.features.cluster.state_repair import StateRepair

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from formation.cli.framework.context import Cli
-from formation.cli.node import service_plan
+from formation.cli.service import plan as service_plan
 from formation.core.config import Value
 from formation.core.errors import ConflictError, UsageError
 from formation.packaging import manager

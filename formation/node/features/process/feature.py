@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import resource
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 import trio
 
 from formation import __version__
+from formation.core.errors import FormationError
 from formation.core.linux.heap import return_memory_when_idle
 from formation.core.units import format_duration
 from formation.node.feature import Feature, Findings
@@ -22,7 +24,9 @@ from formation.node.observability.prometheus import Family, MetricSnapshot, coun
 from formation.node.owner.problem import Problem
 from formation.node.proxy.forward import RequestForwarder
 from formation.node.queries.local import LocalNode
+from formation.node.queries.problems import EVENT_MS
 from formation.packaging.awake import keep_awake
+from formation.packaging.installation import Installation
 from formation.supervision import Faults, Task
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
@@ -48,7 +52,7 @@ def process_feature(local: LocalNode, faults: Faults, reports: DiagnosticsApi, f
             Task("suspend inhibitor", partial(keep_awake, is_enabled=local.settings.keeps_awake)),
         ],
         routes=[*reports.routes(), *log_routes(), *forward.routes()],
-        problems=[partial(_failed_tasks, faults)],
+        problems=[partial(_failed_tasks, faults), partial(_failed_upgrade, local)],
         checks=[partial(_checks, local, faults)],
         metrics=[partial(_put_tasks, faults), put_process],
     )
@@ -63,6 +67,23 @@ def _failed_tasks(faults: Faults) -> Iterator[Problem]:
             text=f"the task {fault.task!r} failed {times} with an internal error ({fault.error_type})",
             hint="the node retries it; formation node logs shows the cause, and formation bugreport collects it for a report",
             delay_s=0,
+        )
+
+
+def _failed_upgrade(local: LocalNode) -> Iterator[Problem]:
+    record = None
+    with suppress(FormationError):
+        record = (installation := Installation.of_process()) and installation.last_upgrade()
+    if record and record.outcome in ("undone", "interrupted"):
+        what = "was interrupted" if record.outcome == "interrupted" else "has failed its check"
+        yield Problem(
+            kind="upgrade",
+            subject=str(record.at_ms),
+            text=f"the switch of {local.settings.name} to Formation {record.new.label} {what}, so it runs {__version__} again",
+            hint="on that machine, formation upgrade --status shows more, and formation upgrade tries again",
+            delay_s=0,
+            is_event=True,
+            is_past=abs(local.now_ms() - record.at_ms) >= EVENT_MS,
         )
 
 

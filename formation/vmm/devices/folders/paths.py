@@ -15,8 +15,10 @@ from contextlib import suppress
 from pathlib import Path
 
 import formation
+from formation.core.files.formats import UnreadableFileError
 from formation.core.files.mounts import Mount, mount_of, read_mounts, unescaped_path
 from formation.core.linux.syscalls import OwnedFd
+from formation.packaging.installation import Installation
 
 _SYSTEM = (
     *("/bin", "/boot", "/dev", "/etc", "/lib", "/lib32", "/lib64", "/proc", "/run", "/sbin", "/snap", "/sys", "/usr"),
@@ -56,9 +58,20 @@ def protected_paths(private: Iterable[Path]) -> dict[Path, str]:
     for user in pwd.getpwall():
         keys = (Path(user.pw_dir, name) for name in _KEYS_IN_HOME)
         found |= {path: "where a user's keys are" for path in keys if user.pw_uid == 0 or os.path.lexists(path)}
-    found |= dict.fromkeys((Path(sys.prefix), Path(formation.__file__).parent), "where Formation is installed")
+    found |= dict.fromkeys(_program_paths(), "where Formation is installed")
     found |= dict.fromkeys(private, "private to the node")
     return {Path(os.path.realpath(path)): what for path, what in found.items()}
+
+
+def _program_paths() -> list[Path]:
+    """A copy is no safer than the clone that the next upgrade installs."""
+    paths = [Path(sys.prefix), Path(formation.__file__).parent]
+    if installation := Installation.of_process():
+        paths.append(installation.root)
+        with suppress(UnreadableFileError):
+            if origin := installation.origin():
+                paths += [Path(origin.prefix), *([Path(origin.clone, "formation")] if origin.clone else [])]
+    return paths
 
 
 def find_overlap(path: Path, protected: Iterable[Path], mounts: Sequence[Mount]) -> Path | None:

@@ -22,10 +22,10 @@ NEVER_IMPORTED = {
     "aioquic", "zeroconf", "requests", "miniupnpc", "trio_websocket", "wsproto", "hpack", "greenlet",
     "asyncio.base_events", "cryptography.x509.base", "netaddr.eui", "coincurve.keys", "fastecdsa", "pycparser",
     "pygments", "rich.style", "httpx._client", "pyroute2.ndb", "dns.resolver", "dns.rdata", "prometheus_client.core",
-    "libp2p.kad_dht", "libp2p.bitswap", "acme", "idna.core", "formation.cli.node.service_plan",
+    "libp2p.kad_dht", "libp2p.bitswap", "acme", "idna.core", "formation.cli.service.plan",
 }  # fmt: skip
 # Each module adds about 0.5 ms to a node's start. The test fails when a budget is exceeded by a tenth.
-MODULE_BUDGETS = {"formation": 1300, "libraries": 665, "standard library": 250}
+MODULE_BUDGETS = {"formation": 1320, "libraries": 665, "standard library": 250}
 HEAVY = """
 VALUE = 3
 class Key:

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from formation.api.node import for_people
-from formation.cli.node.closing_ports import closing_ports
+from formation.cli.service.closing_ports import closing_ports
 from formation.core.model.workload.container import ContainerOptions
 from formation.core.model.workload.guest import GuestOptions
 from formation.core.model.workload.host.relayed_ports import RelayedPorts

@@ -1,4 +1,4 @@
-"""Names the ports of apps that the restart of this machine's node closes."""
+"""Says what the restart of this machine's node interrupts: some ports of apps, and data that is still arriving."""
 
 from __future__ import annotations
 
@@ -18,13 +18,22 @@ if TYPE_CHECKING:
 _NAMED_COUNT_MAX = 8
 
 
-def warn_of_closing_ports(cli: Cli) -> None:
+def warn_of_restart(cli: Cli) -> None:
     """Ask the running node. If none responds, it has no such port open."""
     from formation.api.apps import GET_NODE_PORTS
 
     with suppress(FormationError):
         if not cli.is_remote and (names := closing_ports(cli.client.fetch(GET_NODE_PORTS)["ports"])):
             cli.out.warn(f"these ports close until the node is back: {format_names(names, count_max=_NAMED_COUNT_MAX)}")
+    if has_arriving_data(cli):
+        cli.out.warn("data is still being restored here, and the VMs that use it pause until the node has restarted")
+
+
+def has_arriving_data(cli: Cli) -> bool:
+    """Whether a VM of this machine uses a disk that is still being restored."""
+    from formation.backup.incomplete_disk import RECORDS_FOLDER
+
+    return any((cli.path("node.data_dir") / "vms" / RECORDS_FOLDER).glob("*.json"))
 
 
 def closing_ports(ports: Iterable[NodePort]) -> list[str]:

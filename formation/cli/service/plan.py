@@ -9,13 +9,13 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from formation import __version__
 from formation.cli.framework.context import Cli
 from formation.core.config import default_values
 from formation.core.errors import ConflictError, UsageError
 from formation.core.linux.packages import PROGRAMS
 from formation.packaging import units
-from formation.packaging.manager import Manager, mounts_files, service_of
+from formation.packaging.installation import Installation
+from formation.packaging.manager import Manager, has_systemd, mounts_files, service_of
 from formation.packaging.units import MARK, NODE_UNIT, UNITS
 
 PRIVATE_FILE = f"{NODE_UNIT}.d/formation-proxies.env"
@@ -27,7 +27,7 @@ _CLOUD_HYPERVISOR_NAMES = ("cloud-hypervisor", "cloud-hypervisor-static", "cloud
 # These decide which node is meant, so the service gets exactly those of the command.
 _NODE_VARIABLES = (
     *("HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_CACHE_HOME"),
-    *("FORMATION_CONFIG", "FORMATION_DATA", "FORMATION_NETWORK"),
+    *("FORMATION_CONFIG", "FORMATION_DATA", "FORMATION_NETWORK", "FORMATION_INSTALLATION"),
 )
 # The service also inherits these from its predecessor, because a later command may lack them, as under sudo.
 _FILE_VARIABLES = ("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE", "REGISTRY_AUTH_FILE", "APT_CONFIG")
@@ -66,11 +66,10 @@ def wanted_files(cli: Cli, manager: Manager, other_pid: int | None) -> dict[str,
     if is_packaged(manager):
         _check_package(cli)
         return files
-    earlier = units.environment_of(manager.read(NODE_UNIT) or "") | _environment_of(other_pid)
+    earlier = units.environment_of(manager.read(NODE_UNIT) or "") | environment_of(other_pid)
     proxies = {name: value for name, value in sorted((earlier | os.environ).items()) if name.lower().endswith("_proxy")}
     files[PRIVATE_FILE] = f"{MARK}.\n{units.environment_text(proxies)}" if proxies else manager.read(PRIVATE_FILE)
-    # Without -P, a clone named formation in the working directory would be imported instead.
-    node = (sys.executable, "-P", "-m", "formation", "node", *(("--config", str(cli.config.absolute())) if cli.config else ()))
+    node = (str(Installation.of_user().launcher), "node", *config_options(cli))
     texts = units.unit_texts(
         node,
         manifest=cli.path("node.manifest").absolute(),
@@ -82,10 +81,26 @@ def wanted_files(cli: Cli, manager: Manager, other_pid: int | None) -> dict[str,
         texts[NODE_UNIT] += _socket_link(manager)
     if not manager.uid and cli.path("node.api_socket") == units.SYSTEM_SOCKET and not _is_group_of_a_user():
         texts[NODE_UNIT] += units.OPERATORS_LINES
-    # A change restarts the node, so that it does not go on with the code from before an upgrade.
-    code_s = max(path.stat().st_mtime for path in Path(units.__file__).parents[1].rglob("*.py"))
-    header = f"{MARK} (version {__version__}, code of @{code_s:.0f}). Make changes with systemctl edit.\n"
-    return files | {name: header + text for name, text in texts.items()}
+    return files | {name: f"{MARK}. Make changes with systemctl edit.\n{text}" for name, text in texts.items()}
+
+
+def config_options(cli: Cli) -> tuple[str, ...]:
+    """Return the options that give another process this one's settings."""
+    return ("--config", str(cli.config.absolute())) if cli.config else ()
+
+
+def has_service(cli: Cli) -> bool:
+    """Whether `node install` has made a service for the node of these settings."""
+    manager = Manager(os.geteuid())
+    if not has_systemd() or not manager.is_ours(NODE_UNIT):
+        return False
+    mounts = manager.read(units.MOUNTS_FILES[0])
+    return mounts is None or units.quote(os.path.abspath(cli.path("node.data_dir"))) in mounts.split("=", 1)[-1]
+
+
+def uses_launcher(manager: Manager, launcher: Path) -> bool:
+    """Whether the service runs the installation's current version. Before 0.5.0, it ran the program that had installed it."""
+    return f"ExecStart={units.command_line((str(launcher), 'node'))}" in (manager.read(NODE_UNIT) or "")
 
 
 def _is_group_of_a_user() -> bool:
@@ -121,7 +136,8 @@ def _check_package(cli: Cli) -> None:
         )
 
 
-def _environment_of(pid: int | None) -> dict[str, str]:
+def environment_of(pid: int | None) -> dict[str, str]:
+    """Return the variables with which a process was started."""
     with suppress(OSError):
         entries = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0") if pid else ()
         return {name: value for name, _, value in (entry.partition("=") for entry in entries)}
@@ -153,19 +169,24 @@ def _socket_link(manager: Manager) -> str:
     return f"\n[Service]\n# For commands that run without XDG_RUNTIME_DIR, as under su and cron.\n{lines}"
 
 
+def running_node(cli: Cli) -> int | None:
+    """Return the pid of the node with this data directory. Raises ConflictError if another node has its socket."""
+    pid = lock_holder(cli.path("node.data_dir") / "lock")
+    if pid is None and _is_listening(cli.path("node.api_socket")):
+        raise ConflictError(
+            f"a node is listening on {cli.path('node.api_socket')}, but does not use {cli.path('node.data_dir')}",
+            hint=f"set its data directory as node.data_dir in {cli.config_file}, or stop it",
+        )
+    return pid
+
+
 def node_to_replace(cli: Cli, manager: Manager) -> int | None:
     """Return the pid of the node with this data directory, if it runs outside the service.
 
     Raises:
       ConflictError: the service would not be the same node, or something else would start that node again.
     """
-    pid = _lock_holder(cli.path("node.data_dir") / "lock")
-    if pid is None:
-        if _is_listening(cli.path("node.api_socket")):
-            raise ConflictError(
-                f"a node is listening on {cli.path('node.api_socket')}, but does not use {cli.path('node.data_dir')}",
-                hint=f"set its data directory as node.data_dir in {cli.config_file}, or stop it",
-            )
+    if (pid := running_node(cli)) is None:
         return None
     if service := service_of(pid):
         if service == (manager, NODE_UNIT):
@@ -184,8 +205,11 @@ def node_to_replace(cli: Cli, manager: Manager) -> int | None:
     return pid
 
 
-def _lock_holder(path: Path) -> int | None:
-    """Some file systems report another device in /proc/locks than in stat(2), so the holder's open files decide."""
+def lock_holder(path: Path) -> int | None:
+    """Return the pid that has locked a file.
+
+    Some file systems report another device in /proc/locks than in stat(2), so the holder's open files decide.
+    """
     try:
         status, locks = path.stat(), [line.split() for line in Path("/proc/locks").read_text().splitlines()]
     except OSError:

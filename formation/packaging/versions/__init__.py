@@ -1,0 +1,1 @@
+"""Builds the copies of Formation that an installed node runs from, each with its pinned packages."""

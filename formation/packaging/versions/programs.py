@@ -1,0 +1,39 @@
+"""Runs Python, pip and git for a build."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Mapping
+from pathlib import Path
+
+from formation.core.errors import HostError
+from formation.packaging.location import isolated
+
+# A Raspberry Pi compiles the packages that have no wheel in a few minutes.
+TIMEOUT_S = 30 * 60
+# The cause is at the end of the output.
+_SHOWN_LINE_COUNT = 8
+
+
+def run(*command: str | Path, what: str, hint: str, cwd: Path | None = None, env: Mapping[str, str] | None = None) -> str:
+    """Run a program and return its output. Raises HostError, whose message begins with `what`."""
+    try:
+        done = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            errors="replace",
+            cwd=cwd or "/",
+            env=isolated(os.environ) | dict(env or {}),
+            timeout=TIMEOUT_S,
+            check=False,
+        )
+    except OSError as exc:
+        raise HostError(f"{what}: cannot run {command[0]}: {exc.strerror}", hint=hint) from exc
+    except subprocess.TimeoutExpired:
+        raise HostError(f"{what}: {command[0]} took more than {TIMEOUT_S // 60} minutes", hint=hint) from None
+    if done.returncode:
+        lines = [line for line in (done.stderr.strip() or done.stdout).splitlines() if line.strip()][-_SHOWN_LINE_COUNT:]
+        raise HostError("\n".join((f"{what}:", *(lines or [f"exit status {done.returncode}"]))), hint=hint)
+    return done.stdout
