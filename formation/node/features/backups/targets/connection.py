@@ -66,7 +66,9 @@ class Connection:
         await self.run(read_marker, self.storage)
         with storage_errors("create", cache):
             cache.mkdir(mode=0o700, parents=True, exist_ok=True)
-        packs = await self.run(Packs, self.storage, packs_folder(app, writer), index_path(cache, app, writer), self._check)
+        folder, path = packs_folder(app, writer), index_path(cache, app, writer)
+        # When it is cancelled, `run` drops its result. This one holds the index's lock, and needs no request to the target.
+        packs = await trio.to_thread.run_sync(Packs, self.storage, folder, path, self._check)
         try:
             await self.run(packs.refresh)
             yield packs
