@@ -17,7 +17,7 @@ class InstalledVersion(TypedDict):
 
     version: str
     digest: str
-    """The SHA-256 of its wheel in hex; empty if it was installed in another way."""
+    """It identifies Formation's own files, and is empty unless the node runs from a versioned copy."""
 
 
 class UpgradeFailure(TypedDict):
@@ -52,6 +52,8 @@ class UpgradeReport(TypedDict):
     switched_ms: int
     """When it switched from that version."""
     managed_by: Literal["formation", "apt", "container"]
+    is_switching: bool
+    """An upgrade or undo is running, whether it was requested through the cluster or on the machine."""
     has_quorum: bool
     is_level: bool
     height: int

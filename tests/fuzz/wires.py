@@ -181,7 +181,7 @@ _JOIN = JoinRequest(
     is_dry_run=True,
 )
 _UPGRADE_REPORT = b"""{"challenge": "c", "current": {"version": "0.5.0", "digest": ""}, "previous": null, "switched_ms": 0,
-"managed_by": "apt", "has_quorum": true, "is_level": true, "height": 1, "is_owned": false,
+"managed_by": "apt", "is_switching": false, "has_quorum": true, "is_level": true, "height": 1, "is_owned": false,
 "run": {"id": "b", "state": "failed", "lines": ["a"], "line_count": 1,
 "error": {"code": "host", "message": "m", "hint": ""}}}"""
 WIRES: Mapping[str, tuple[Take, tuple[bytes, ...]]] = {

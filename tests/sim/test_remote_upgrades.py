@@ -1,16 +1,21 @@
 """`formation upgrade` in a cluster, on whole nodes in virtual time. A model restarts each machine's node."""
 
+import zipfile
+
 import pytest
 import trio
 
 from formation import __version__
 from formation.cli.framework.context import Cli
 from formation.cli.upgrade import cluster, cluster_remote
-from formation.core.errors import ConflictError, HostError, QuorumError, UsageError
+from formation.core.errors import ConflictError, HostError, QuorumError, UnavailableError, UsageError
 from formation.core.files.formats import encode_file
 from formation.node.features.upgrade.runner import FILE_NAME
 from formation.node.features.upgrade.runs import Runs
 from formation.node.features.upgrade.service import Upgrades
+from formation.node.features.vms import records
+from formation.node.queries.members import show_node
+from formation.packaging.versions.wheel import LOCK_MEMBER, Wheel
 from tests.sim.command_line import CommandLine
 from tests.sim.nodes.inbox import claim
 from tests.sim.nodes.plan import APP, Plan
@@ -21,6 +26,7 @@ from tests.unit.node.nodes import OTHER, USER
 
 pytestmark = pytest.mark.slow
 OLD = {"version": __version__, "digest": "0" * 64}
+RELEASED = {"version": "0.4.0", "digest": "4" * 64}
 RESTART_S = 8
 
 
@@ -29,8 +35,11 @@ class Home:
 
     def __init__(self, world, user, patch, wheel):
         self.world, self.wheel, self._terminal = world, wheel, user._terminal
-        wheel.write_bytes(bytes(300_000))
-        self.new = OLD | {"digest": cluster_remote.read_wheel(wheel).digest}
+        with zipfile.ZipFile(wheel, "w") as archive:
+            archive.writestr("formation-0.5.0.dist-info/METADATA", f"Version: {__version__}\n")
+            archive.writestr("formation/cli/main.py", bytes(300_000))
+            archive.writestr(LOCK_MEMBER, "")
+        self.new = OLD | {"digest": Wheel.read(wheel).identity.digest}
         self.versions = {index: [OLD] for index in world.running}
         self.broken, self.order, self.busy = set(), [], set()
         self.after_each = None
@@ -41,8 +50,15 @@ class Home:
 
         async def with_versions(upgrades):
             *_, previous, current = [None, *self.versions[int(upgrades._local.settings.name[1:])]]
+            if current == RELEASED:
+                raise UnavailableError("the node does not serve that protocol")
             return await report(upgrades) | {"current": current, "previous": previous}
 
+        def with_version(*arguments):
+            shown = show_node(*arguments)
+            return shown | {"version": self.versions[int(shown["name"][1:])][-1]["version"]}
+
+        patch.setattr(records, "show_node", with_version)
         patch.setattr(Upgrades, "report", with_versions)
         patch.setattr(Runs, "is_running", lambda runs: runs._directory in self.busy)
         patch.setattr(Runs, "start", lambda runs, run_id, command: self._start(runs._directory, run_id, command[-1]))
@@ -93,7 +109,7 @@ def play(monkeypatch, tmp_path):
             await more_rows(world)
             guests = world.processes("db")
             with monkeypatch.context() as patch:
-                await story(Home(world, user, patch, tmp_path / "formation-0.5.0-py3-none-any.whl"))
+                await story(Home(world, user, patch, tmp_path / "formation.whl"))
             assert world.processes("db") == guests
             world.checks.ended.set()
 
@@ -163,3 +179,17 @@ def test_it_does_not_take_the_quorum_down_after_another_voter_is_lost(play):
         assert home.order == [3]
 
     play(story, node_count=4, voter_count=3)
+
+
+@pytest.mark.deep("faults")
+def test_an_undo_reaches_a_version_that_cannot_report(play, capsys):
+    async def story(home):
+        await home.set_up(USER, USER)
+        home.versions = {index: [RELEASED, OLD] for index in home.versions}
+        began_s = trio.current_time()
+        await home.upgrade(is_undo=True)
+        assert (home.order, home.versions) == ([1, 0], {0: [RELEASED], 1: [RELEASED]})
+        assert trio.current_time() - began_s > 2 * cluster_remote.SILENT_VERSION_S
+        assert capsys.readouterr().err.count("cannot report its checks") == 2
+
+    play(story, node_count=2, voter_count=1)

@@ -18,7 +18,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, table_lines
 from formation.cli.framework.terminal_text import printable
 from formation.cli.upgrade.cluster_plan import Cluster, Machine, Plan, describe_risk, make_plan, risk_of
-from formation.cli.upgrade.cluster_remote import POLL_S, Wheel, read_wheel, upgrade_remote
+from formation.cli.upgrade.cluster_remote import POLL_S, Upload, read_upload, upgrade_remote
 from formation.cli.upgrade.cluster_survey import read_report, survey, with_reports
 from formation.core.errors import (
     ConflictError,
@@ -64,18 +64,19 @@ def upgrade_machines(cli: Cli, wheel: Path | None, *, upgrade_local: Callable[[]
     """
     try:
         cluster = survey(cli, has_local=upgrade_local is not None)
-    except UnavailableError:
+    except FormationError as error:
         if upgrade_local is None:
             raise
-        cli.out.remark("This machine's node does not respond, so no other machine is changed.")
+        # The upgrade, or its undo, may be what repairs the node.
+        cli.out.remark(f"No other machine is changed, because this one's node cannot list them: {error.message}")
         upgrade_local()
         return
     if upgrade_local is not None and len(cluster.machines) == 1:
         upgrade_local()
         return
-    cluster, content = with_reports(cli, cluster), None if wheel is None else read_wheel(wheel)
+    cluster, content = with_reports(cli, cluster), None if wheel is None else read_upload(wheel)
     _check_idle(cluster)
-    plan = make_plan(cluster, None if content is None else content.digest)
+    plan = make_plan(cluster, None if content is None else content.code_digest)
     rollout = _Rollout(cli=cli, cluster=cluster, plan=plan, wheel=content, upgrade_local=upgrade_local)
     rollout.show_plan()
     if not plan.steps and (content is None or not plan.unchanged):
@@ -90,8 +91,7 @@ def upgrade_machines(cli: Cli, wheel: Path | None, *, upgrade_local: Callable[[]
 def _check_idle(cluster: Cluster) -> None:
     """A machine that is still being checked may yet switch back, or restart at the same time as the next."""
     for machine in cluster.machines:
-        report = machine.report
-        if report and (report["is_owned"] or machine.is_connected) and report["run"] and report["run"]["state"] == "running":
+        if machine.is_proven and machine.report and machine.report["is_switching"]:
             raise ConflictError(f"{machine.name} is still being upgraded", hint="run the command again in a few minutes")
 
 
@@ -101,7 +101,7 @@ class _Rollout:
     cluster: Cluster
     """As it was when the plan was made."""
     plan: Plan
-    wheel: Wheel | None
+    wheel: Upload | None
     upgrade_local: Callable[[], None] | None
 
     def show_plan(self) -> None:

@@ -37,6 +37,11 @@ class Machine:
     refusal: str = ""
     """Why an online machine has no report."""
 
+    @property
+    def is_proven(self) -> bool:
+        """Whether more than the machine's own word says that it is the user's."""
+        return self.is_connected or (self.report is not None and self.report["is_owned"])
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failover:
@@ -90,7 +95,7 @@ class Plan:
 
 
 def make_plan(cluster: Cluster, digest: str | None) -> Plan:
-    """Plan to install the wheel with this digest, or with None to undo the latest upgrade."""
+    """Plan to install the code with this digest, or with None to undo the latest upgrade."""
     skipped = {each.node_id: found for each in cluster.machines if (found := _obstacle(each, is_undo=digest is None))}
     machines = [each for each in cluster.machines if each.node_id not in skipped]
     if digest is None:
@@ -128,12 +133,8 @@ def _latest_upgraded(machines: list[Machine]) -> list[Machine]:
     reports = [(each, each.report) for each in machines if each.report is not None and each.report["previous"] is not None]
     if not reports:
         return []
-    _, latest = max(reports, key=lambda pair: (_is_proven(pair[0]), pair[1]["switched_ms"]))
+    _, latest = max(reports, key=lambda pair: (pair[0].is_proven, pair[1]["switched_ms"]))
     return [each for each, report in reports if report["current"] == latest["current"]]
-
-
-def _is_proven(machine: Machine) -> bool:
-    return machine.is_connected or (machine.report is not None and machine.report["is_owned"])
 
 
 def _rank(machine: Machine, *, is_undo: bool) -> tuple[bool, bool, bool, bool, int, str]:
@@ -141,7 +142,7 @@ def _rank(machine: Machine, *, is_undo: bool) -> tuple[bool, bool, bool, bool, i
     ends_forwarding = (
         machine.is_connected and previous is not None and not Capability.REMOTE_UPGRADES.is_in(previous["version"])
     )
-    return ends_forwarding, not _is_proven(machine), machine.is_voter, machine.is_connected, machine.vm_count, machine.name
+    return ends_forwarding, not machine.is_proven, machine.is_voter, machine.is_connected, machine.vm_count, machine.name
 
 
 def risk_of(cluster: Cluster, machine: Machine) -> Risk:

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
 from formation import __version__
 from formation.api.upgrade import InstalledVersion
+from formation.core.clock import NS_PER_MS
+from formation.core.files.formats import UnreadableFileError
+from formation.packaging.installation import PREVIOUS, Copy, Installation
+from formation.packaging.manager import has_systemd
 from formation.packaging.units import PACKAGE_PREFIX
 
 # Docker and podman create these.
@@ -24,11 +29,34 @@ class Installed:
     previous: InstalledVersion | None = None
     switched_ms: int = 0
     managed_by: Literal["formation", "apt", "container"] = "formation"
+    is_switching: bool = False
 
 
 def read_installed() -> Installed:
-    """Describe this process's installation."""
-    current = InstalledVersion(version=__version__, digest="")
-    if Path(sys.prefix).is_relative_to(PACKAGE_PREFIX):
-        return Installed(current=current, managed_by="container" if any(map(os.path.exists, _CONTAINER_MARKS)) else "apt")
-    return Installed(current=current)
+    """Describe this process's installation. A node that still runs from its clone has no digest."""
+    installation, running = Installation.of_process(), Copy.at(Path(sys.prefix))
+    if installation is None or running is None:
+        return Installed(current=InstalledVersion(version=__version__, digest=""), managed_by=_manager())
+    previous, switched_ms, is_switching = installation.copy(PREVIOUS), 0, False
+    with suppress(OSError):
+        # Only a switch that has succeeded replaces this link.
+        switched_ms = (installation.root / PREVIOUS).lstat().st_mtime_ns // NS_PER_MS
+    with suppress(UnreadableFileError):
+        is_switching = (record := installation.last_upgrade()) is not None and record.outcome == "checking"
+    return Installed(
+        current=_shown(running),
+        previous=_shown(previous) if previous and previous != running else None,
+        switched_ms=switched_ms,
+        managed_by=_manager(),
+        is_switching=is_switching,
+    )
+
+
+def _shown(copy: Copy) -> InstalledVersion:
+    return InstalledVersion(version=copy.identity.version, digest=copy.identity.digest)
+
+
+def _manager() -> Literal["formation", "apt", "container"]:
+    if Path(sys.prefix) != PACKAGE_PREFIX:
+        return "container" if os.getpid() == 1 else "formation"
+    return "container" if not has_systemd() and any(map(os.path.exists, _CONTAINER_MARKS)) else "apt"

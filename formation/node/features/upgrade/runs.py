@@ -20,7 +20,7 @@ from formation.core.errors import ConflictError, DeniedError, HostError, UsageEr
 from formation.core.files.atomic_write import disk_errors
 from formation.core.files.formats import DamagedFileError, read_file
 from formation.node.features.upgrade import runner
-from formation.packaging.manager import service_of
+from formation.packaging.manager import run, service_of
 
 DIRECTORY_NAME = "remote-upgrade"
 _UPLOAD_NAME, _WHEEL_NAME = "upload", "formation.whl"
@@ -95,17 +95,17 @@ class Runs:
         # A runner writes its result before it releases the lock.
         is_running = self.is_running()
         try:
-            run = read_file(self._directory / runner.FILE_NAME, UpgradeRun, fix="")
+            latest = read_file(self._directory / runner.FILE_NAME, UpgradeRun, fix="")
         except DamagedFileError:
             # The next command replaces it.
             return None
-        if run is not None and is_running:
-            run["state"] = "running"
-        elif run is not None and run["state"] == "running":
-            run["state"] = "failed"
+        if latest is not None and is_running:
+            latest["state"] = "running"
+        elif latest is not None and latest["state"] == "running":
+            latest["state"] = "failed"
             message = "the upgrade left no result, as after a power cut or on a full disk"
-            run["error"] = {"code": HostError.code, "message": message, "hint": runner.THERE_HINT}
-        return run
+            latest["error"] = {"code": HostError.code, "message": message, "hint": runner.THERE_HINT}
+        return latest
 
     @contextmanager
     def _locked(self) -> Iterator[int | None]:
@@ -135,5 +135,10 @@ def _scope() -> tuple[tuple[str, ...], dict[str, str] | None]:
     if (service := service_of(os.getpid())) is None:
         return (), None
     manager, _ = service
-    options = ("--scope", "--quiet", "--collect", "--description=Formation upgrade")
-    return ("systemd-run", *manager.options, *options, "--"), manager.environment
+    prefix = ("systemd-run", *manager.options, "--scope", "--quiet", "--collect", "--description=Formation upgrade", "--")
+    try:
+        run(*prefix, "true", timeout_s=START_TIMEOUT_S, env=manager.environment)
+    except HostError:
+        # A user's scope needs the session bus, which a server may lack. Our unit ends only its main process.
+        return (), None
+    return prefix, manager.environment

@@ -41,6 +41,7 @@ class Upgrades:
             previous=installed.previous,
             switched_ms=installed.switched_ms,
             managed_by=installed.managed_by,
+            is_switching=installed.is_switching or (run is not None and run["state"] == "running"),
             has_quorum=state.has_quorum,
             is_level=state.is_level,
             height=state.height,
