@@ -171,10 +171,10 @@ def test_it_does_not_take_the_quorum_down_after_another_voter_is_lost(play):
 
         async def lose_a_voter():
             holder = home.world.processes("db")[0].index
-            await home.world.kill(2 if holder == 1 else 1)
+            await home.world.kill(1 if holder == 1 else 2)
 
         home.after_each = lose_a_voter
-        with pytest.raises(QuorumError, match=r"stopped before n[12]"):
+        with pytest.raises(QuorumError, match=r"stopped before n[12].*more depends on.*offline voters"):
             await home.upgrade()
         assert home.order == [3]
 

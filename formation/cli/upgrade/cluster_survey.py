@@ -58,7 +58,7 @@ def with_reports(cli: Cli, cluster: Cluster) -> Cluster:
     """Ask each machine that can respond for its report."""
     connected = next(each for each in cluster.machines if each.is_connected)
     if not Capability.REMOTE_UPGRADES.is_in(connected.version):
-        refusal = f"{connected.name} can reach it only once it is upgraded itself; then run this command again"
+        refusal = f"version {connected.version} on {connected.name} cannot pass an upgrade on to it"
         return replace(cluster, machines=tuple(replace(each, refusal=refusal) for each in cluster.machines))
     return replace(cluster, machines=tuple(_with_report(cli, each) for each in cluster.machines))
 
