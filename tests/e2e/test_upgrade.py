@@ -84,11 +84,11 @@ def checked_out(commit: str, network: LocalCluster, directory: Path) -> Commands
     return Commands(replace(network, env=network.env | unpack(commit, directory)))
 
 
-def unpack(commit: str, directory: Path) -> dict[str, str]:
-    """Unpack a commit's package, and return the environment variables that select it."""
+def unpack(commit: str, directory: Path, *more: str) -> dict[str, str]:
+    """Unpack a commit's package and any further directories, and return the environment variables that select it."""
     if not (ROOT / ".git").exists() or (ROOT / ".git" / "shallow").exists():
         pytest.skip(NO_HISTORY)
-    archive = subprocess.check_output(("git", "archive", commit, "formation"), cwd=ROOT)
+    archive = subprocess.check_output(("git", "archive", commit, "formation", *more), cwd=ROOT)
     subprocess.run(("tar", "-x", "-C", directory), input=archive, check=True)
     if sys.version_info >= (3, 14):
         # The releases need an older Python only for coincurve, which their libp2p imports and never calls.

@@ -27,7 +27,6 @@ from formation.client.vms.updates import nodes_without_trials
 from formation.compose.definition import AppDefinition
 from formation.core.app import refuse_clone
 from formation.core.errors import ConflictError, UsageError
-from formation.core.event import VmRedefined
 from formation.releases import Capability
 
 
@@ -62,7 +61,6 @@ def _check_is_deployable(session: AppSession, app: AppDefinition) -> None:
     if not (app.services or app.inactive_services or app.services_without_replicas):
         raise UsageError(f"{app.name} has only an updater, so there is nothing to deploy", hint="formation app updates --help")
     if old := nodes_without_trials(session.nodes()):
-        check_trial_period("apps", VmRedefined.since, session.nodes())
         raise ConflictError(f"apps need version 0.2.0 on every node, but {', '.join(old)} has an older one", hint="upgrade it")
     if app.wants_host and (old := nodes_older_than(Capability.HOST_KERNEL.since, session.nodes())):
         check_trial_period("an app on the host", Capability.HOST_KERNEL.since, session.nodes())

@@ -30,6 +30,7 @@ from formation.core.errors import EXIT_PENDING, ConflictError, DeniedError, Host
 from formation.core.files.atomic_write import replace_durably, sync_directory
 from formation.core.files.departure import DEPARTURE_FILE_NAME, INVITERS_FILE_NAME
 from formation.core.files.user_file import read_user_text
+from formation.core.model.trial_period import FILE_NAME as TRIAL_PERIOD_FILE_NAME
 from formation.core.own_names import own_name
 from formation.core.units import format_names, parse_duration_s
 
@@ -57,6 +58,7 @@ _NODE_ENTRIES = (
     "owner.json",
     "owner-settings.json",
     INVITERS_FILE_NAME,
+    TRIAL_PERIOD_FILE_NAME,
 )
 _ARCHIVES_NAME = "former"
 _CLUSTER_SETTINGS = ("node.bootstrap", "node.network_key")

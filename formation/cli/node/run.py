@@ -69,7 +69,7 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
     if "NOTIFY_SOCKET" in environment:
         _prepare_service(identity, data_dir=chosen.data_dir, manifest=chosen.manifest)
     identity.check_key()
-    _upgrade_config(config)
+    _upgrade_config(config, chosen.data_dir)
     try:
         check_store(chosen, has_run=identity.has_run())
         # A deferred library may import further unused modules when it runs.
@@ -112,13 +112,14 @@ def _prepare_service(identity: Identity, *, data_dir: Path, manifest: Path) -> N
         log.warning("service.not_updated", reason=error.message)
 
 
-def _upgrade_config(config: Path | None) -> None:
+def _upgrade_config(config: Path | None, data_dir: Path) -> None:
     import structlog
 
-    from formation.cli.node.config_upgrade import upgrade_config
+    from formation.cli.node.config_upgrade import needs_plain_lines, upgrade_config
 
     try:
-        upgrade_config(config or config_path(os.environ, is_root=os.geteuid() == 0))
+        path = config or config_path(os.environ, is_root=os.geteuid() == 0)
+        upgrade_config(path, keeps_plain_lines=needs_plain_lines(data_dir))
     except FormationError as error:
         structlog.get_logger(__name__).warning("config.not_upgraded", reason=error.message, hint=error.hint)
 

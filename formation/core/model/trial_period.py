@@ -6,6 +6,7 @@ the text is for people: the release that really runs, and the day on which the p
 
 Rules: (1) the node's own advertisement shows that it was upgraded, however that was done, and also after an undo; (2) the
 period counts the time for which the node has run, because a clock can be wrong; (3) its end is stored before it is advertised.
+There is no way back to a release without `Capability.OPTIONAL_RECORD_FIELDS`, and so no period either.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import NamedTuple
 import msgspec
 
 from formation.core.errors import ConflictError
-from formation.releases import release_of
+from formation.releases import Capability, release_of
 
 FILE_NAME = "trial-period.json"
 FINISH_COMMAND = "formation upgrade --finish"
@@ -75,9 +76,10 @@ def record_at_start(without_trial: TrialRecord, *, stored: TrialRecord | None, a
     period = trial_period_of(advertised or "")
     if stored is not None and is_current and (advertised is None or (period and period.version == stored.version)):
         return stored
-    if not () < release_of(advertised or "") < release_of(without_trial.oldest):
+    previous = release_text(advertised or "")
+    if not Capability.OPTIONAL_RECORD_FIELDS.is_in(previous) or release_of(previous) >= release_of(without_trial.oldest):
         return without_trial
-    return msgspec.structs.replace(without_trial, oldest=release_text(advertised or ""), served_s=0)
+    return msgspec.structs.replace(without_trial, oldest=previous, served_s=0)
 
 
 def release_text(version: str) -> str:

@@ -1,4 +1,4 @@
-"""Today's version uses the backups and the key words that the releases from 0.3.0 on have written."""
+"""Today's version uses the backups and the key words that the releases from 0.3.0 on have written, and the reverse."""
 
 from contextlib import closing
 from pathlib import Path
@@ -12,7 +12,15 @@ from formation.releases import Capability
 from formation.state.machine.cluster.features import NEWEST_LEVEL
 from tests.e2e.conftest import ROOT, Commands, wait_for
 from tests.e2e.releases.test_releases import start_node
-from tests.e2e.test_upgrade import PATIENCE_S, RELEASES, checked_out, end_trial_period, feature_level, make_checkpoint
+from tests.e2e.test_upgrade import (
+    BOOT_ID_FILE,
+    PATIENCE_S,
+    RELEASES,
+    checked_out,
+    end_trial_period,
+    feature_level,
+    make_checkpoint,
+)
 
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.deep("releases"), pytest.mark.timeout(1200)]
 
@@ -167,3 +175,37 @@ def test_a_backup_of_a_host_folder_is_read_restored_and_continued(tmp_path, monk
         for moment, expected in ((at, first), (later, second)):
             new("app", "restore", "shop", "--from", "usb", "--at", moment, "--folders", "overwrite", "--yes")
             assert digests(new) == expected
+
+
+@with_targets
+def test_a_release_takes_its_app_back_after_the_trial_period_has_changed_it(tmp_path, monkeypatch, version):
+    monkeypatch.chdir(tmp_path)
+    Path("compose.yaml").write_text(COMPOSE)
+    (source := tmp_path / "source").mkdir()
+    with closing(LocalCluster.found(DRAFT)) as network:
+        old, new = checked_out(RELEASES[version], network, source), Commands(network)
+        start_node(old)
+        old("image", "build", str(ROOT / "examples" / "hello"))
+        old("up")
+        write(old, "constant")
+
+        network.stop(network.nodes)
+        start_node(new)
+        # The guest then has today's runtime, and an image that today's node has built.
+        new("image", "build", str(ROOT / "examples" / "hello"))
+        new("down", "--yes")
+        new("up", "--yes")
+        new("backup", "target", "add", "usb", str(tmp_path / "usb"))
+        saved = write(new, "changing")
+        new("app", "backup", "shop")
+        at = new.json("app", "restore", "shop", "--list", "--from", "usb")[-1]["at"]
+        last, boot_id = write(new, "changing"), shell(new, f"cat {BOOT_ID_FILE}")
+        make_checkpoint(new)
+
+        network.stop(network.nodes)
+        start_node(old)
+        wait_for(lambda: digests(old) == last, what="the release has adopted the guest", timeout_s=PATIENCE_S)
+        assert shell(old, f"cat {BOOT_ID_FILE}") == boot_id
+        old("backup", "target", "check", "usb")
+        old("app", "restore", "shop", "--from", "usb", "--at", at, "--yes")
+        assert digests(old) == saved

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 import msgspec
+import trio
 
 from formation.api.apps import (
     LIST_FOLDERS,
@@ -18,10 +19,12 @@ from formation.api.apps import (
 )
 from formation.core.errors import DeniedError, HostError
 from formation.core.ids import public_key_of_account
+from formation.core.model.trial_period import check_no_period_awaited
 from formation.core.spec import VmRecord
 from formation.node.advertise import Advertiser
 from formation.node.http.route import ApiRoute, RouteRequest, json_route, parse_body
 from formation.node.queries.local import LocalNode
+from formation.releases import Capability
 from formation.vmm.devices.folders.hidden import REPLACED
 from formation.vmm.devices.folders.offers import FolderOffers, Offer
 from formation.vmm.devices.folders.owners import describe_owners
@@ -103,6 +106,10 @@ class FolderApi:
         user = _operator(request) or os.geteuid()
         body = parse_body(request.body, OfferRequest, hint='for example: {"path": "/mnt/photos", "account": "did:key:…"}')
         public_key_of_account(body.account)
+        own = self._local.state.view.node(self._local.node_id)
+        if own is not None and Capability.HOST_FILES.is_absent_from(own.version) and await _is_file(body.path):
+            # The previous release would not start with such an offer.
+            check_no_period_awaited("offering a single file", Capability.HOST_FILES.since, [own.version])
         offer = Offer(path=body.path, account=body.account, is_read_only=body.is_read_only, user=user)
         owners = await self._folders().add(offer, is_preview=body.is_preview, may_create=body.may_create)
         if not body.is_preview:
@@ -157,3 +164,7 @@ def _operator(request: RouteRequest) -> int:
 
 def _uses(vm: VmRecord, offer: Offer) -> bool:
     return vm.owner == offer.account and any(share.name == offer.name for share in vm.spec.shares)
+
+
+async def _is_file(path: str) -> bool:
+    return await trio.to_thread.run_sync(os.path.isfile, path, abandon_on_cancel=True)  # type: ignore[call-arg] # newer than its stubs
