@@ -13,10 +13,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from datetime import date
 from typing import NamedTuple
-
-import msgspec
 
 from formation.core.errors import ConflictError
 from formation.releases import Capability, release_of
@@ -36,8 +35,9 @@ class TrialPeriod(NamedTuple):
     """A day in UTC, as YYYY-MM-DD."""
 
 
-class TrialRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of `FILE_NAME` in the data directory."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrialRecord:
+    """The content of `FILE_NAME` in the data directory. It is no Struct, because commands must start without msgspec."""
 
     network_id: str
     version: str
@@ -79,7 +79,7 @@ def record_at_start(without_trial: TrialRecord, *, stored: TrialRecord | None, a
     previous = release_text(advertised or "")
     if not Capability.OPTIONAL_RECORD_FIELDS.is_in(previous) or release_of(previous) >= release_of(without_trial.oldest):
         return without_trial
-    return msgspec.structs.replace(without_trial, oldest=previous, served_s=0)
+    return replace(without_trial, oldest=previous, served_s=0)
 
 
 def release_text(version: str) -> str:

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from datetime import date, timedelta
 from functools import partial
 
 import msgspec
 import structlog
 import trio
-from msgspec.structs import replace
 
 from formation import __version__
 from formation.api.node import FINISH_TRIAL_PERIOD, FinishedTrialPeriod
