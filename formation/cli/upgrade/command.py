@@ -80,12 +80,10 @@ def _change(cli: Cli, machine: Machine, source: str | None, tag: str | None, *, 
     wheel = None if is_undo else machine.wheel_of(source, tag)
 
     def change_this_machine() -> None:
-        before = machine.installation.copy()
         if wheel is None:
             machine.undo()
-        elif not machine.upgrade(wheel):
-            is_same = before == machine.installation.copy()
-            cli.out.remark("This machine already has that version." if is_same else "The node will use it at its next start.")
+        else:
+            machine.upgrade(wheel)
 
     has_node = machine.cli.path("node.manifest").exists() and not cli.is_remote
     if is_local:

@@ -55,7 +55,7 @@ def observe(cli: Cli) -> Health:
         status, vms, findings = client.fetch(GET_STATUS), client.fetch(LIST_VMS), client.fetch(RUN_DOCTOR)
     finally:
         client.close()
-    wanted = [vm for vm in vms if vm["spec"].get("desired", "running") == "running" and not vm["spec"].get("job")]
+    wanted = [vm for vm in vms if _should_run(vm)]
     own = [vm for vm in wanted if vm["placement"] and vm["placement"]["node_id"] == status["node"]["id"]]
     awake = [vm for vm in own if _is_serving(vm) and not vm["status"].get("is_asleep")]
     ports = {key: endpoint for vm in own for key, endpoint in _tcp_ports(vm).items()}
@@ -118,6 +118,12 @@ def watch(
             return f"after {format_duration(timeout_s)}, {'; '.join(problems[:_NAMED_COUNT_MAX])}"
         time.sleep(_POLL_S)
     return ": ".join(filter(None, ("the node has ended", runner.last_error())))
+
+
+def _should_run(vm: ShownVm) -> bool:
+    spec = vm["spec"]
+    has_finished = vm["phase"] != "running" and vm["status"].get("exit_status") == 0 and spec.get("restart", "always") != "always"
+    return spec.get("desired", "running") == "running" and not spec.get("job") and not has_finished
 
 
 def _is_serving(vm: ShownVm) -> bool:

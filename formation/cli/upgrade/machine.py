@@ -22,7 +22,7 @@ from formation.cli.service.runner import Runner, find_runner
 from formation.cli.upgrade.health import Health, observe
 from formation.cli.upgrade.level import check_way_back
 from formation.cli.upgrade.switch import Switch, restore_units
-from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UsageError
+from formation.core.errors import ConflictError, DeniedError, FormationError, InterruptedByUserError, NotFoundError, UsageError
 from formation.packaging.installation import PREVIOUS, Copy, Installation, Origin
 from formation.packaging.location import CURRENT, MODULE_ARGUMENTS
 from formation.packaging.manager import Manager
@@ -99,6 +99,8 @@ class Machine:
             pid = plan.running_node(self.cli)
             if old == new and not (restarts_unchanged and pid and not new.runs(pid)):
                 self.installation.point(CURRENT, new.path)
+                if restarts_unchanged:
+                    self.cli.out.remark("This machine already has that version.")
                 return False
             self._switch(runner, old, new)
             return runner is not None
@@ -169,7 +171,7 @@ class Machine:
             if self.is_sure:
                 self.cli.out.warn(problem)
             elif not is_confirmed(self.cli, f"Warning: {problem}\nUpgrade anyway?", refusal=refusal):
-                raise KeyboardInterrupt from None
+                raise InterruptedByUserError("the upgrade was cancelled", hint=error.hint) from None
             return None
 
     def _running_wheel(self, before: Health) -> Wheel:
@@ -191,6 +193,7 @@ class Machine:
             self._make_current(new)
             self.installation.point(PREVIOUS, old.path if old else None)
         if runner is None:
+            self.cli.out.remark(f"The node is not running, and will use {new.identity.label} at its next start.")
             return
         warn_of_restart(self.cli)
         Switch(

@@ -23,7 +23,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.service import plan
 from formation.cli.service.runner import Runner
 from formation.cli.upgrade.health import STABLE_S, Health, watch
-from formation.core.errors import FormationError, HostError
+from formation.core.errors import FormationError, HostError, InterruptedByUserError
 from formation.packaging.installation import CANDIDATE, PREVIOUS, Copy, Installation, UpgradeRecord
 from formation.packaging.location import CURRENT
 from formation.packaging.manager import Manager
@@ -63,6 +63,9 @@ class Switch:
                 reason = self._try(record)
             except FormationError as error:
                 reason = error.message
+            except KeyboardInterrupt:
+                outcome = "" if self.old in (None, self.new) else ", so the node is starting with its old version"
+                raise InterruptedByUserError(f"interrupted{outcome}", hint="formation status --wait 1m") from None
             if not reason:
                 self._keep(record)
             elif self.old in (None, self.new):
