@@ -230,7 +230,9 @@ def fuzz(session: nox.Session) -> None:
 @nox.session
 def demo(session: nox.Session) -> None:
     """Run a local cluster with real VMs."""
-    session.run("formation", "demo", *session.posargs, interrupt_timeout=CLEAN_UP_S, terminate_timeout=CLEAN_UP_S)
+    # `formation` would run the installed version, if this checkout has installed a node.
+    command = ("python", "-m", "formation", "demo")
+    session.run(*command, *session.posargs, interrupt_timeout=CLEAN_UP_S, terminate_timeout=CLEAN_UP_S)
 
 
 @nox.session

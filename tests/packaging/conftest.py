@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import platform
 import shutil
 import subprocess
 import sys
@@ -17,7 +18,8 @@ from formation import __version__
 from tests.docs.documents import ROOT
 from tests.packaging.booted import BLOCK_TIMEOUT_S
 
-RELEASE = "bookworm"
+# The package needs the Python of the release that has built it.
+RELEASE = platform.freedesktop_os_release().get("VERSION_CODENAME", "bookworm")
 
 
 @contextmanager
