@@ -11,7 +11,7 @@ LAUNCHER, CURRENT, ORIGIN = "formation", "current", "origin"
 UPGRADE_MARK = "can-upgrade"
 """A file in each copy that has `formation upgrade`."""
 MODULE_ARGUMENTS = ("-P", "-m", "formation")
-"""Without -P, a clone named formation in the working directory would be imported instead."""
+"""Without -P, a clone named `formation` in the working directory would be imported instead."""
 IMPORT_VARIABLES = ("PYTHONPATH", "PYTHONHOME")
 """These would make a copy run other code than its own."""
 

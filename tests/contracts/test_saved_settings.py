@@ -37,6 +37,9 @@ FILES = {
     "node/features/dashboard/sessions.py": "a browser is paired with one machine",
     "node/owner/household.py": "each account's next command adds it again",
     "vmm/allocator/local_sharing.py": "its operator decides who may use this machine",
+    "node/features/cluster/trial_period.py": "a new machine has no earlier version to return to",
+    "packaging/installation.py": "it is about this machine's versions of Formation",
+    "packaging/versions/builder.py": "it is about this machine's versions of Formation",
     "vmm/devices/passthrough.py": "it is about this machine's PCI devices",
 } | dict.fromkeys(
     [

@@ -14,7 +14,7 @@ from formation.core.config import default_values
 from formation.core.errors import ConflictError, UsageError
 from formation.core.linux.packages import PROGRAMS
 from formation.packaging import units
-from formation.packaging.installation import Installation
+from formation.packaging.location import LAUNCHER, installation_root
 from formation.packaging.manager import Manager, has_systemd, mounts_files, service_of
 from formation.packaging.units import MARK, NODE_UNIT, UNITS
 
@@ -69,7 +69,7 @@ def wanted_files(cli: Cli, manager: Manager, other_pid: int | None) -> dict[str,
     earlier = units.environment_of(manager.read(NODE_UNIT) or "") | environment_of(other_pid)
     proxies = {name: value for name, value in sorted((earlier | os.environ).items()) if name.lower().endswith("_proxy")}
     files[PRIVATE_FILE] = f"{MARK}.\n{units.environment_text(proxies)}" if proxies else manager.read(PRIVATE_FILE)
-    node = (str(Installation.of_user().launcher), "node", *config_options(cli))
+    node = (os.path.join(installation_root(), LAUNCHER), "node", *config_options(cli))
     texts = units.unit_texts(
         node,
         manifest=cli.path("node.manifest").absolute(),

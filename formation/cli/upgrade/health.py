@@ -122,7 +122,9 @@ def watch(
 
 def _should_run(vm: ShownVm) -> bool:
     spec = vm["spec"]
-    has_finished = vm["phase"] != "running" and vm["status"].get("exit_status") == 0 and spec.get("restart", "always") != "always"
+    has_finished = (
+        vm["phase"] != "running" and vm["status"].get("exit_status") == 0 and spec.get("restart", "always") != "always"
+    )
     return spec.get("desired", "running") == "running" and not spec.get("job") and not has_finished
 
 

@@ -76,10 +76,11 @@ def _failed_upgrade(local: LocalNode) -> Iterator[Problem]:
         record = (installation := Installation.of_process()) and installation.last_upgrade()
     if record and record.outcome in ("undone", "interrupted"):
         what = "was interrupted" if record.outcome == "interrupted" else "has failed its check"
+        old = record.old.label if record.old else __version__
         yield Problem(
             kind="upgrade",
             subject=str(record.at_ms),
-            text=f"the switch of {local.settings.name} to Formation {record.new.label} {what}, so it runs {__version__} again",
+            text=f"the switch of {local.settings.name} to Formation {record.new.label} {what}, so it runs {old} again",
             hint="on that machine, formation upgrade --status shows more, and formation upgrade tries again",
             delay_s=0,
             is_event=True,
