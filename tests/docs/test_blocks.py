@@ -30,6 +30,7 @@ _NOT_TYPED = {
     "docs/internals/contributing.md: ./bootstrap test": "it starts these tests",
     "docs/internals/contributing.md: ./bootstrap debian13": "it starts tests; e2e/test_debian13.py uses such a root",
     "docs/internals/contributing.md: ./bootstrap kvm": "too slow without KVM; kvm/test_checks.py tests its checks",
+    "docs/internals/contributing.md: python -m": "it takes 90 minutes; e2e/homelab/year tests its plan and its checks",
     "docs/internals/contributing.md: FORMATION_REWRITE_SCRIPTS=1 pytest": "it rewrites what tests compare with",
     "docs/internals/contributing.md: FORMATION_REWRITE_DOCS=1 pytest": "it rewrites what tests compare with",
     "docs/internals/qualify.md: ./bootstrap qualify": "it runs all tests; tests/qualify tests the runner",

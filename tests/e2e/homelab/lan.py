@@ -73,7 +73,7 @@ class Device:
 
     def __init__(self, lan: Lan, name: str, address: str) -> None:
         self.lan, self.name, self.address = lan, name, address
-        self.log = lan.directory / f"{name}.log"
+        self.log = lan.logs / f"{name}.log"
         self.env = dict(os.environ)
         # A network namespace applies to one thread, and to the sockets and processes that it creates.
         self._thread = lan.stack.enter_context(ThreadPoolExecutor(1))
@@ -200,8 +200,8 @@ class Node(Device):
 
 
 class Lan:
-    def __init__(self, stack: ExitStack, directory: Path) -> None:
-        self.stack, self.directory = stack, directory
+    def __init__(self, stack: ExitStack, directory: Path, logs: Path) -> None:
+        self.stack, self.directory, self.logs = stack, directory, logs
         self.nodes: list[Node] = []
         self.router, self.outside = Device(self, "router", f"{NETWORK}.1"), Device(self, "outside", OUTSIDE_ADDRESS)
         # The router has the address of the tests' resolver, so a DNS server on it serves all devices.
@@ -221,24 +221,35 @@ class Lan:
     def add_device(self, name: str, number: int, kind: type[Device] = Device):
         """Connect a machine, whose interface is `eth0`."""
         device = kind(self, name, f"{NETWORK}.{number}")
-        self.router.run(f"ip link add name {name} up master lan type veth peer name eth0 netns {device.thread_id}")
+        self.connect(device)
+        return device
+
+    def connect(self, device: Device) -> None:
+        self.router.run(f"ip link add name {device.name} up master lan type veth peer name eth0 netns {device.thread_id}")
         device.run(f"""
             ip link set eth0 up
             ip address add {device.address}/24 broadcast + dev eth0
             ip route add default via {self.router.address}
         """)
-        return device
 
     def add_node(
-        self, name: str, *, settings: Sequence[str] = (), launcher: Sequence[str] = (), key: Path | None = None
+        self,
+        name: str,
+        *,
+        settings: Sequence[str] = (),
+        launcher: Sequence[str] = (),
+        key: Path | None = None,
+        inviter: Node | None = None,
+        kind: type[Node] | None = None,
     ) -> Node:
-        """Start a node. The first creates the cluster, and the others join it with the same owner.
+        """Start a node. The first creates the cluster, and invites the others as the same owner, unless there is an `inviter`.
 
         One with the saved words of a `key` creates a new cluster instead.
         """
-        node = self.add_device(name, 11 + len(self.nodes), Node)
-        if self.nodes and key is None:
-            invitation = self.nodes[0].formation("cluster", "invite", "--same-owner").stdout
+        node = self.add_device(name, 11 + len(self.nodes), kind or Node)
+        inviter = inviter or (self.nodes[0] if self.nodes and key is None else None)
+        if inviter:
+            invitation = inviter.formation("cluster", "invite", "--same-owner").stdout
             node.formation("join", re.search(r"fmjoin1_\S+", invitation)[0], "--name", name)
         else:
             # The nodes cannot reach Debian's mirrors.
@@ -251,7 +262,7 @@ class Lan:
         node.launcher = launcher
         node.start_node()
         self.nodes.append(node)
-        first = (node if key else self.nodes[0]).client
+        first = (inviter or node).client
         wait_for(lambda: any(row["name"] == name and row["live"] for row in first.fetch(LIST_NODES)), what=f"{name} is live")
         return node
 
@@ -285,8 +296,8 @@ class Lan:
 
 
 @contextmanager
-def home_lan() -> Iterator[Lan]:
-    """Yield a LAN without nodes. At its end, print the last lines of each device's log."""
+def home_lan(logs: Path | None = None) -> Iterator[Lan]:
+    """Yield a LAN without nodes. At its end, print the last lines of each device's log. The logs stay if they go to `logs`."""
     # In a node's namespace, the server of `run_forked` would end with that node.
     forkserver.ensure_running()
     with ExitStack() as stack:
@@ -296,8 +307,9 @@ def home_lan() -> Iterator[Lan]:
         directory.chmod(0o755)
         stack.callback(shutil.rmtree, directory, ignore_errors=True)
         stack.callback(end_processes_of, directory)
+        logs = logs or directory
         try:
-            yield Lan(stack, directory)
+            yield Lan(stack, directory, logs)
         finally:
-            for log in sorted(directory.glob("*.log")):
+            for log in sorted(logs.glob("*.log")):
                 print(f"--- {log.name}", *log.read_text(errors="replace").splitlines()[-_LOG_TAIL_LINES:], sep="\n")

@@ -33,7 +33,7 @@ import httpx
 from formation.core.units import MIB
 from tests.e2e.conftest import wait_for
 from tests.e2e.homelab.images import BUSYBOX
-from tests.e2e.homelab.lan import OUTSIDE_ADDRESS, Lan, home_lan
+from tests.e2e.homelab.lan import OUTSIDE_ADDRESS, Lan, Node, home_lan
 from tests.e2e.homelab.reference.images import fossil, images, postgres
 from tests.e2e.homelab.reference.visitor import DOMAIN, FEEDS_TOKEN, LOGIN, Visitor, Writer
 
@@ -77,7 +77,7 @@ def place_flags(project: str) -> list[str]:
 class Home:
     """The server `attic` with the home's files, a backup disk, a site with downloads, and a visitor."""
 
-    def __init__(self, lan: Lan) -> None:
+    def __init__(self, lan: Lan, server: Node | None = None) -> None:
         self.lan = lan
         self.appdata, self.data, self.usb = (lan.directory / name for name in ("appdata", "data", "usb"))
         self.projects = lan.directory / "projects"
@@ -88,7 +88,7 @@ class Home:
         """These roots have the apps' own programs, to examine a backup without Formation."""
         self._site = BUSYBOX.extract(lan.directory / "site")
         lan.outside.start("httpd -f -p 0.0.0.0:80 -h /tmp", root=self._site)
-        self.server = lan.add_node("attic")
+        self.server = server or lan.add_node("attic")
         self._lay_out()
         self.visitor = Visitor(lan.client, server=self.server.address, certificate=self.appdata / "traefik/home.pem")
         self.writers = {
@@ -184,8 +184,8 @@ class Home:
         wait_for(lambda: len(writer.acknowledged) > count, what=f"{app} acknowledges a write", timeout_s=PATIENCE_S)
 
     def _lay_out(self) -> None:
-        shutil.copytree(Path(__file__).with_name("projects"), self.projects)
-        shutil.copytree(Path(__file__).with_name("appdata"), self.appdata)
+        shutil.copytree(Path(__file__).with_name("projects"), self.projects, dirs_exist_ok=True)
+        shutil.copytree(Path(__file__).with_name("appdata"), self.appdata, dirs_exist_ok=True)
         (self.projects / ".env").write_text(_VARIABLES.format(appdata=self.appdata, data=self.data))
         for name in PROJECTS:
             (self.projects / name / ".env").symlink_to("../.env")

@@ -56,7 +56,8 @@ def images() -> dict[str, Image]:
         "fossil:2": fossil(),
         "minidlna:1": Image(
             debian=("minidlna",),
-            config={"Cmd": ["minidlnad", "-S", "-f", "/config/minidlna.conf", "-P", "/tmp/pid"], **_exposing(8200)},
+            # It would not start after a power cut if its PID file were still there, as in Docker.
+            config={"Cmd": ["minidlnad", "-S", "-f", "/config/minidlna.conf", "-P", "/dev/shm/pid"], **_exposing(8200)},
         ),
         "transmission:3": Image(
             debian=("transmission-daemon",),
