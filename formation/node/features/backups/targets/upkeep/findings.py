@@ -37,7 +37,8 @@ def stored_problems(target: StoredTarget, app: str, now_ms: int) -> Iterator[Pro
         text = f"{name} has {format_count(len(health.damaged_ms), 'damaged backup')} of {app}"
         hint = f"check its disk; to give up what cannot be repaired: formation backup target check {name} --remove-damaged"
         yield _problem(target, f"{app}/damaged", text, hint)
-    if health.error:
+    # A backup begins with the verification, so a fault such as a full disk fails both. The owner hears of the backup.
+    if health.error and not (health.error.startswith("verified") and target.apps.get(app, AppResult()).error):
         text = f"the backups of {app} at {name} could not be {health.error}"
         yield _problem(target, f"{app}/upkeep", text, f"formation backup target check {name}")
     if abs(now_ms - health.repaired_ms) < EVENT_MS:
