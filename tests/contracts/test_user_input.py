@@ -34,6 +34,10 @@ MAY_READ = {
     "cli/node/bugreport.py": "key files, to remove their content from the report",
     "cli/service/plan.py": "/proc",
     "cli/service/runner.py": "/proc, and the node's log",
+    "cli/selftest/packages.py": "the guest's initramfs",
+    "cli/selftest/report.py": "/proc and /sys",
+    "cli/selftest/scratch.py": "/proc",
+    "cli/selftest/steps.py": "/proc, and the file that its app has written",
 }
 DIRECT_WRITE = re.compile(r"(?<![\w.])print\(|std(out|err)\.(write|buffer)|typer\.s?echo|styled_line\(")
 MAY_WRITE = {
@@ -56,6 +60,7 @@ MAY_WRITE = {
     "cli/dashboard/channel.py": "JSON for the node, never to a terminal",
     "cli/guest/top.py": "a constant that clears the screen",
     "cli/guest/console.py": "the guest's console, which is raw by design",
+    "cli/selftest/command.py": "coloured results, through printable",
     "cli/demo/run.py": "the output of its own nodes",
 }
 

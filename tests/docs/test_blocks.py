@@ -25,6 +25,7 @@ _TYPED_BY = {
 # Keyed by the page and the block's first two words.
 _NOT_TYPED = {
     "README.md: ./bootstrap install": "it sets up and starts these tests; e2e/test_demo.py runs the demo",
+    "docs/guide/install.md: formation selftest": "minutes; e2e/selftest runs it, and compares its output with the page",
     "docs/guide/update.md: formation kernel": "the guide's machines cannot reach Debian; e2e/test_kernel_update.py runs it",
     "docs/internals/contributing.md: ./bootstrap setup": "it starts these tests",
     "docs/internals/contributing.md: ./bootstrap test": "it starts these tests",

@@ -36,6 +36,7 @@ DEEP_PARTS = (
     "lan",
     "modules",
     "host",
+    "selftest",
 )
 
 

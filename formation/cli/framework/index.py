@@ -43,6 +43,7 @@ SECTIONS = {
         "events": _entry("Show or follow cluster events.", "events"),
         "notify": _entry("Get a message when something fails.", "node.notify"),
         "doctor": _entry("Diagnose this node and its host.", "node.doctor"),
+        "selftest": _entry("Test this machine with a real app.", "selftest.command"),
         "bugreport": _entry("Write a diagnostic archive.", "launchers"),
     },
     "Single VMs": {

@@ -11,7 +11,7 @@ from formation.core.errors import HostError
 CONNECT_HINT = "run a node on a Linux machine, and connect to it: formation context add NAME ssh://USER@HOST"
 NODE_COMMANDS = frozenset({"init", "join", "node", "demo", "node install", "node uninstall", "cluster leave", "dns setup"})
 """These work on this machine's node. `node` stands for the command itself, and not for its subcommands."""
-NODE_COMMANDS |= {"state import", "state repair", "net clean", "upgrade"}
+NODE_COMMANDS |= {"state import", "state repair", "net clean", "selftest", "upgrade"}
 
 
 def check_platform(arguments: Sequence[str], platform: str | None = None) -> None:
