@@ -28,6 +28,8 @@ NAME = "selftest"
 """Of the node, its cluster and the app."""
 # Longer than the five minutes that `up` gives a service, so that its own error comes first.
 COMMAND_TIMEOUT_S = 420
+# They follow the cause of a failure, which must stay on the screen.
+_WARNING_COUNT_MAX, _WARNING_LENGTH_MAX = 3, 400
 _USER_SETTINGS = ("node.hypervisor", "node.accelerator", "node.architecture", "node.vm_templates")
 _OWN_SETTINGS = {
     "node.listen": ["/ip4/127.0.0.1/tcp/0"],
@@ -50,6 +52,7 @@ class ScratchNode:
         self._data_dir = directory / "node"
         self._env = _environment(directory, config=self._data_dir / "config.toml")
         self._cluster: LocalCluster | None = None
+        self._log_offset_bytes = 0
 
     def start(self, settings: Mapping[str, Value], *, has_mesh: bool) -> None:
         """Set the node up as `formation init` does, and wait until it has a quorum. Raises HostError."""
@@ -81,7 +84,7 @@ class ScratchNode:
                 (sys.executable, "-m", "formation", *arguments),
                 input=data,
                 capture_output=True,
-                env=self._env,
+                env=self._env | {"FORMATION_OUTPUT": "json"},
                 cwd=self.directory,
                 timeout=COMMAND_TIMEOUT_S,
                 start_new_session=True,
@@ -98,6 +101,20 @@ class ScratchNode:
         """Return the result of a command, even if its exit status reports a problem. Raises HostError if it has none."""
         return json.loads(self.run(*arguments, may_fail=True))
 
+    def take_warnings(self) -> list[str]:
+        """Return the last warnings that the node has logged since the previous call. The log itself is removed with it."""
+        warnings = []
+        with suppress(OSError), (self._data_dir / "node.log").open("rb") as log:
+            log.seek(self._log_offset_bytes)
+            for line in log:
+                with suppress(ValueError, KeyError, AttributeError):
+                    entry = json.loads(line)
+                    cause = next(filter(None, map(entry.get, ("error", "reason", "why"))), "")
+                    if entry["level"] in ("warning", "error") and cause:
+                        warnings.append(f"the node's log: {cause}"[:_WARNING_LENGTH_MAX])
+            self._log_offset_bytes = log.tell()
+        return list(dict.fromkeys(warnings))[-_WARNING_COUNT_MAX:]
+
     def stop(self) -> None:
         """Stop the node, whose guests keep running."""
         if self._cluster is not None:
@@ -112,7 +129,6 @@ def _environment(directory: Path, *, config: Path) -> dict[str, str]:
         VARIABLE: str(directory),
         "FORMATION_CONFIG": str(config),
         "FORMATION_HOST": str(config.with_name("node.sock")),
-        "FORMATION_OUTPUT": "json",
         # The user's file could name a credential helper, which may ask for a password.
         CREDENTIALS_VARIABLE: str(directory / "logins.json"),
         # In a clone, `python -m` would otherwise run the clone's code in place of the installation's.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -74,6 +75,9 @@ def run_selftest(settings: Mapping[str, Value], observer: Observer, steps: Seque
                 observer.on_start(step.name)
                 run.results.append(_run_step(step, test, run))
                 observer.on_result(run.results[-1])
+        except KeyboardInterrupt:
+            observer.on_remark("interrupted")
+            raise
         finally:
             with _ignoring_interrupts():
                 run.results.append(_timed(CLEAN_UP, partial(_clean_up, test, scratch)))
@@ -95,10 +99,16 @@ def _run_step(step: Step, test: Selftest, run: Run) -> Result:
     if any(result.name == step.needs and result.mark != "ok" for result in run.results):
         return Result(name=step.name, mark="skip", text=f"not tested: it needs the step {step.needs}")
     result = _timed(step.name, partial(step.run, test))
-    # A fix that names the test's app or files is of no use, because they are about to be removed.
-    if result.mark == "fail" and (not result.fix or NAME in result.fix):
-        return replace(result, fix=_doctors_fix(test) or _GENERAL_FIX)
-    return result
+    warnings = test.node.take_warnings()
+    if result.mark == "ok":
+        return result
+    fix = result.fix if _is_usable(result.fix) else _doctors_fix(test) or _GENERAL_FIX
+    return replace(result, text="\n".join((result.text, *warnings)), fix=fix)
+
+
+def _is_usable(fix: str) -> bool:
+    """The test's app, VMs, files and logs are gone by the time that the user reads a fix."""
+    return bool(fix) and not re.search(rf"{NAME}|\blogs?\b|formation (app|backup|compose|init|ps|status|up|vm|volume)\b", fix)
 
 
 def _timed(name: str, action: Callable[[], str]) -> Result:
@@ -115,7 +125,7 @@ def _timed(name: str, action: Callable[[], str]) -> Result:
 def _doctors_fix(test: Selftest) -> str:
     with suppress(FormationError):
         for finding in test.node.fetch("doctor"):
-            if finding["mark"] == "fail" and finding["name"] != "node" and NAME not in finding["fix"]:
+            if finding["mark"] == "fail" and finding["name"] != "node" and _is_usable(finding["fix"]):
                 return f"{finding['text']}: {finding['fix']}"
     return ""
 

@@ -21,7 +21,7 @@ from formation.cli.selftest.node import NAME, ScratchNode
 from formation.cli.selftest.packages import GuestPackages, copy_packages
 from formation.core.config import Value
 from formation.core.errors import HostError
-from formation.core.linux.architecture import NATIVE, find_architecture
+from formation.core.linux.architecture import AMD64, NATIVE, find_architecture
 from formation.core.units import KIB, MIB, format_size
 from formation.pack.base.apt_sources import check_mirror
 from formation.vmm.host.memory import read_host_memory
@@ -33,6 +33,7 @@ MEMORY_MIN_MIB = 1024
 VOLUME_FILE, FOLDER_FILE = "/data/sample", "/config/sample"
 _SERVICE, _CLONE, _TARGET = "app", f"{NAME}-clone", "disk"
 _BOOT_ID = "/proc/sys/kernel/random/boot_id"
+_CLOCKS = "/sys/devices/system/clocksource/clocksource0/available_clocksource"
 _DAMAGED = "the new version has overwritten the data"
 _PORT_TIMEOUT_S, _PORT_POLL_S = 20.0, 0.5
 _LOG_LINE_COUNT = 200
@@ -102,9 +103,12 @@ class Selftest:
         self._up()
         sample = _sample()
         _compare(self._shell("cat", data=sample), sample, what="the output of a command in the app")
-        release, boot_id = self._shell(f"uname -r; cat {_BOOT_ID}").decode(errors="replace").split()
+        release, boot_id, *clocks = self._shell(f"uname -r; cat {_BOOT_ID} {_CLOCKS}").decode(errors="replace").split()
         if boot_id == Path(_BOOT_ID).read_text().strip():
             raise HostError("the app runs on the host's kernel, and not in a VM")
+        # On x86-64, Linux offers this clock only if it runs on KVM.
+        if self._architecture is AMD64 and self.host["accelerator"] == "kvm" and "kvm-clock" not in clocks:
+            raise HostError("the node says that it uses KVM, but the app's kernel does not run on KVM")
         return f"the app runs on its own Linux {release}"
 
     def try_volume(self) -> str:

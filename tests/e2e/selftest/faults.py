@@ -30,6 +30,16 @@ def intercepting(test, words, replacement):
         del test.node.run
 
 
+@contextmanager
+def claim_kvm(test):
+    """Only this fault is simulated. It needs a node that really emulates."""
+    test.host["accelerator"] = "kvm"
+    try:
+        yield
+    finally:
+        test.host["accelerator"] = "tcg"
+
+
 def lose_the_volume(test):
     def down(run, arguments):
         return run(*arguments, "--volumes")
@@ -103,6 +113,7 @@ def leave_the_folder_unprotected(test):
 
 
 FAULTS = {
+    "boot": claim_kvm,
     "volume": lose_the_volume,
     "folder": replace_the_folder,
     "port": block_the_port,

@@ -188,12 +188,14 @@ def test_boot_fails_if_no_disk_can_be_formatted(home):
 
 @pytest.mark.deep("selftest")
 @NEEDS_ROOT
-def test_each_step_with_data_fails_when_it_is_broken(home):
+def test_each_step_of_the_app_fails_when_it_is_broken(home):
+    home.configure(accelerator="tcg")
     command = (sys.executable, "-m", "tests.e2e.selftest.faults")
     done = subprocess.run(command, env=home.env, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True)
     print(done.stdout)
     results = {step["name"]: step for step in map(json.loads, done.stdout.splitlines())}
     causes = {
+        "broken boot": "does not run on KVM",
         "broken volume": "/data/sample': No such file",
         "broken folder": "the app's file on the host is wrong",
         "broken port": "the app's port does not respond",
