@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -79,6 +80,7 @@ class ScratchNode:
         Raises:
           HostError: it has failed, with the command's own message and hint, or has not ended in time.
         """
+        command = " ".join(("formation", *takewhile(str.isalpha, arguments[:2])))
         try:
             done = subprocess.run(
                 (sys.executable, "-m", "formation", *arguments),
@@ -92,9 +94,9 @@ class ScratchNode:
             )
         except subprocess.TimeoutExpired:
             hint = "run the test again when the machine is less busy"
-            raise HostError(f"formation {arguments[0]} did not end within {COMMAND_TIMEOUT_S} s", hint=hint) from None
+            raise HostError(f"{command} did not end within {COMMAND_TIMEOUT_S} s", hint=hint) from None
         if done.returncode and not (may_fail and done.stdout):
-            raise _error_of(arguments[0], done)
+            raise _error_of(command, done)
         return done.stdout
 
     def fetch(self, *arguments: str) -> Any:
@@ -141,4 +143,4 @@ def _error_of(command: str, done: subprocess.CompletedProcess[bytes]) -> HostErr
     with suppress(ValueError, KeyError, TypeError):
         error = json.loads(last)["error"]
         return HostError(error["message"], hint=error["hint"])
-    return HostError(f"formation {command} exited with status {done.returncode}: {last}")
+    return HostError(f"{command} exited with status {done.returncode}: {last}")

@@ -22,7 +22,12 @@ from formation.core.config import Value
 from formation.core.errors import FormationError
 
 CLEAN_UP = "clean-up"
-_GENERAL_FIX = "run formation doctor; if that finds no cause, report this with the file of formation selftest --report FILE"
+_GENERAL_FIX = (
+    "run formation doctor, and look for hardware errors in dmesg; "
+    "if neither shows the cause, report a bug with the file of formation selftest --report FILE"
+)
+# The test's app, VMs, files and logs are gone by the time that the user reads a fix, and its commands take no options.
+_USELESS_FIX = re.compile(rf"{NAME}|\blogs?\b|(with|add|use) --|formation (app|backup|compose|init|ps|status|up|vm|volume)\b")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,8 +112,7 @@ def _run_step(step: Step, test: Selftest, run: Run) -> Result:
 
 
 def _is_usable(fix: str) -> bool:
-    """The test's app, VMs, files and logs are gone by the time that the user reads a fix."""
-    return bool(fix) and not re.search(rf"{NAME}|\blogs?\b|formation (app|backup|compose|init|ps|status|up|vm|volume)\b", fix)
+    return bool(fix) and not _USELESS_FIX.search(fix)
 
 
 def _timed(name: str, action: Callable[[], str]) -> Result:

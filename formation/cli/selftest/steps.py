@@ -276,7 +276,8 @@ def _download(port: int, path: str) -> bytes:
             return connection.getresponse().read(SAMPLE_SIZE_BYTES + 1)
         except (OSError, HTTPException) as exc:
             if time.monotonic() > deadline_s:
-                hint = "check that the firewall allows connections on the loopback interface"
+                # Root's test has a network of its own.
+                hint = "check that the firewall allows connections on the loopback interface" if os.geteuid() else ""
                 raise HostError(f"the app's port does not respond: {exc}", hint=hint) from exc
             time.sleep(_PORT_POLL_S)
         finally:

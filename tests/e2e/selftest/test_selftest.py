@@ -160,6 +160,7 @@ def test_it_passes_without_root(home):
     subprocess.run(("chown", "-R", f"{USER}:{USER}", home.path), check=True)
     home.env |= {"HOME": str(home.path)}
     results = home.results(prefix=("unshare", "--mount", sys.executable, "-m", "tests.e2e.as_user"))
+    print(*results.values(), sep="\n")
     assert marks(results) == " ".join(f"{name}:ok" for name in NAMES), results
 
 
