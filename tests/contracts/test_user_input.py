@@ -34,6 +34,7 @@ MAY_READ = {
     "cli/node/bugreport.py": "key files, to remove their content from the report",
     "cli/service/plan.py": "/proc",
     "cli/service/runner.py": "/proc, and the node's log",
+    "cli/selftest/node.py": "its node's log",
     "cli/selftest/packages.py": "the guest's initramfs",
     "cli/selftest/report.py": "/proc and /sys",
     "cli/selftest/scratch.py": "/proc",

@@ -97,4 +97,4 @@ def _print_verdict(cli: Cli, run: Run) -> None:
     failed = ", ".join(result.name for result in run.results if result.mark == "fail")
     cli.out.line(f"\nFailed: {failed}." if failed else f"\nAll steps have passed, in {elapsed}.")
     if run.host.get("accelerator") == "tcg":
-        cli.out.line(f"KVM was not tested: {run.host['why']}." + (f"\n→ {run.host['hint']}" if run.host["hint"] else ""))
+        cli.out.line(f"The VMs were emulated: {run.host['why']}." + (f"\n→ {run.host['hint']}" if run.host["hint"] else ""))

@@ -72,7 +72,12 @@ class ScratchNode:
         node = LocalNode(NAME, data_dir, read_key_file(data_dir / "node.key"))
         self._cluster = LocalCluster(self.directory, read_manifest(data_dir / "network.toml"), [node], self._env)
         self._cluster.start(node)
-        self._cluster.wait_until_meshed(timeout_s=COMMAND_TIMEOUT_S)
+        try:
+            self._cluster.wait_until_meshed(timeout_s=COMMAND_TIMEOUT_S)
+        except HostError:
+            if node.process is None or node.is_running:
+                raise
+            raise _error_of("formation node", node.process.returncode, node.log_tail()) from None
 
     def run(self, *arguments: str, data: bytes = b"", may_fail: bool = False) -> bytes:
         """Run a `formation` command with `data` as its input, and return its output.
@@ -86,7 +91,8 @@ class ScratchNode:
                 (sys.executable, "-m", "formation", *arguments),
                 input=data,
                 capture_output=True,
-                env=self._env | {"FORMATION_OUTPUT": "json"},
+                # An interrupted command leaves its temporary files.
+                env=self._env | {"TMPDIR": str(self.directory)},
                 cwd=self.directory,
                 timeout=COMMAND_TIMEOUT_S,
                 start_new_session=True,
@@ -96,7 +102,7 @@ class ScratchNode:
             hint = "run the test again when the machine is less busy"
             raise HostError(f"{command} did not end within {COMMAND_TIMEOUT_S} s", hint=hint) from None
         if done.returncode and not (may_fail and done.stdout):
-            raise _error_of(command, done)
+            raise _error_of(command, done.returncode, done.stderr.decode(errors="replace"))
         return done.stdout
 
     def fetch(self, *arguments: str) -> Any:
@@ -131,6 +137,7 @@ def _environment(directory: Path, *, config: Path) -> dict[str, str]:
         VARIABLE: str(directory),
         "FORMATION_CONFIG": str(config),
         "FORMATION_HOST": str(config.with_name("node.sock")),
+        "FORMATION_OUTPUT": "json",
         # The user's file could name a credential helper, which may ask for a password.
         CREDENTIALS_VARIABLE: str(directory / "logins.json"),
         # In a clone, `python -m` would otherwise run the clone's code in place of the installation's.
@@ -138,9 +145,9 @@ def _environment(directory: Path, *, config: Path) -> dict[str, str]:
     }
 
 
-def _error_of(command: str, done: subprocess.CompletedProcess[bytes]) -> HostError:
-    last = (done.stderr.decode(errors="replace").strip().splitlines() or ["no output"])[-1]
+def _error_of(command: str, status: int, output: str) -> HostError:
+    last = (output.strip().splitlines() or ["no output"])[-1]
     with suppress(ValueError, KeyError, TypeError):
         error = json.loads(last)["error"]
         return HostError(error["message"], hint=error["hint"])
-    return HostError(f"{command} exited with status {done.returncode}: {last}")
+    return HostError(f"{command} exited with status {status}: {last}")

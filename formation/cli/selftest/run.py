@@ -107,7 +107,9 @@ def _run_step(step: Step, test: Selftest, run: Run) -> Result:
     warnings = test.node.take_warnings()
     if result.mark == "ok":
         return result
-    fix = result.fix if _is_usable(result.fix) else _doctors_fix(test) or _GENERAL_FIX
+    # The test takes these from the configuration file.
+    fix = re.sub(r"formation node --(hypervisor|accelerator) (\S+)", r"set node.\1 to \2 in config.toml", result.fix)
+    fix = fix if _is_usable(fix) else _doctors_fix(test) or _GENERAL_FIX
     return replace(result, text="\n".join((result.text, *warnings)), fix=fix)
 
 

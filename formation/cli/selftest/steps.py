@@ -88,8 +88,10 @@ class Selftest:
         self.node.start(self._settings, has_mesh=leave_host_network())
         host = self.node.fetch("status")["host"]
         if not host["accelerator"]:
-            raise HostError(f"this machine runs no VMs: {host['why']}", hint=host["hint"])
+            raise HostError(f"the node has no hypervisor: {host['why']}", hint=host["hint"])
         self.host = {name: host[name] for name in ("hypervisor", "version", "accelerator", "why", "hint")}
+        if host["accelerator"] != "kvm" and self._settings["node.accelerator"].value == "auto":
+            self.host["hint"] = next((row["fix"] for row in self.node.fetch("doctor") if row["name"] == "kvm"), "")
         how = "with KVM" if host["accelerator"] == "kvm" else "emulated"
         return f"{host['hypervisor'].partition('/')[0]} {host['version']}, {how}"
 

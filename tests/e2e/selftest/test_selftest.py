@@ -29,6 +29,16 @@ from tests.e2e.test_demo import processes_in
 pytestmark = [pytest.mark.vm, pytest.mark.processes, pytest.mark.timeout(1800)]
 NEEDS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="it needs namespaces")
 SELFTEST = (sys.executable, "-m", "formation", "selftest")
+COUNTING_PACKETS = """
+echo 1 >/proc/sys/net/ipv6/conf/default/disable_ipv6
+ip link add lan type veth peer name void
+for link in lo lan void; do ip link set $link up; done
+ip address add 192.168.77.2/24 dev lan
+ip route add default via 192.168.77.1
+nft 'table inet watch { chain out { type filter hook output priority 0; oifname lan counter drop; }; }'
+trap 'nft list table inet watch >&2' EXIT
+"$@"
+"""
 NAMES = [*(step.name for step in STEPS), "clean-up"]
 
 
@@ -43,6 +53,11 @@ class Home:
     def configure(self, **settings):
         settings = {"data_dir": str(self.path / "data"), "cache_dir": str(CACHE)} | settings
         self.config.write_text("[node]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items()))
+
+    def use_own_cache(self):
+        """It has only the guest's packages."""
+        shutil.copytree(CACHE / "packages", self.path / "cache/packages")
+        self.configure(cache_dir=str(self.path / "cache"))
 
     def start(self, *options, prefix=(), **arguments):
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
@@ -122,7 +137,17 @@ def test_the_next_run_cleans_up_after_a_kill_and_fails_without_a_hypervisor(home
     assert "which a killed test had left" in home.errors
     assert tunnels() <= earlier
     assert marks(results) == "packages:ok node:fail clean-up:ok"
-    assert "node.hypervisor" in results["node"]["text"] + results["node"]["fix"]
+    assert results["node"]["fix"] == "set node.hypervisor to auto in config.toml"
+
+
+@pytest.mark.deep("selftest")
+def test_a_node_that_cannot_start_gives_its_own_cause_and_fix(home):
+    home.configure(hypervisor="cloud-hypervisor")
+    home.env["FORMATION_CLOUD_HYPERVISOR"] = str(home.path / "missing")
+    results = home.results()
+    assert marks(results) == "packages:ok node:fail clean-up:ok"
+    assert results["node"]["text"].startswith("Cloud Hypervisor is not installed")
+    assert results["node"]["fix"].startswith("install version")
 
 
 @pytest.mark.deep("selftest")
@@ -134,7 +159,7 @@ def test_it_passes_beside_the_users_node_and_does_not_touch_it(home):
         home.env |= {"FORMATION_HOST": str(node.socket), "FORMATION_ACCOUNT_KEY": str(node.folder / "account.key")}
         home.env |= {"COMPOSE_PROJECT_NAME": "other", "COMPOSE_FILE": "missing.yaml", "http_proxy": "http://127.0.0.1:9"}
         home.env |= {"LC_ALL": "C", "PATH": "/usr/bin:/bin", "SUDO_UID": str(USER)}
-        cached = set(CACHE.glob("oci/*/*"))
+        home.use_own_cache()
         with home.start(umask=0o077) as process:
             output = read_until(process, "packages")
             network = host_network()
@@ -147,19 +172,21 @@ def test_it_passes_beside_the_users_node_and_does_not_touch_it(home):
         assert missing_lines(shown.lines, output + rest) == []
         assert node.client.fetch(LIST_VMS) == []
         assert node.client.fetch(GET_STATUS)["state"]["has_quorum"]
-        assert set(CACHE.glob("oci/*/*")) <= cached
-    assert list(home.path.iterdir()) == [home.config]
+    assert {path.name for path in home.path.glob("cache/*")} == {"base", "base.lock", "packages"}
+    assert {path.name for path in home.path.iterdir()} == {"cache", "config.toml"}
     home.check_clean()
 
 
 @pytest.mark.deep("selftest")
 @NEEDS_ROOT
-def test_it_passes_without_root(home):
-    shutil.copytree(CACHE / "packages", home.path / "cache/packages")
-    home.configure(cache_dir=str(home.path / "cache"))
+def test_it_passes_without_root_and_sends_nothing(home):
+    """Without root it stays in the host's network, which here has a default route into a dead end."""
+    home.use_own_cache()
     subprocess.run(("chown", "-R", f"{USER}:{USER}", home.path), check=True)
     home.env |= {"HOME": str(home.path)}
-    results = home.results(prefix=("unshare", "--mount", sys.executable, "-m", "tests.e2e.as_user"))
+    as_user = (sys.executable, "-m", "tests.e2e.as_user")
+    results = home.results(prefix=("unshare", "--mount", "--net", "sh", "-ec", COUNTING_PACKETS, "sh", *as_user))
+    assert "counter packets 0 " in home.errors
     print(*results.values(), sep="\n")
     assert marks(results) == " ".join(f"{name}:ok" for name in NAMES), results
 
