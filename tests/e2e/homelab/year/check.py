@@ -11,7 +11,7 @@ from itertools import combinations, pairwise
 
 from tests.e2e.homelab.year.history import Chore, Claim, End, Failure, Happening, Reading, Record, Sample, Write, only
 from tests.e2e.homelab.year.notices import EVENTS, SILENCE, Notice, read_alerts, read_notices, topics_at
-from tests.e2e.homelab.year.plan import BACKUP_EVERY_S, CALM_S, DRILL_EVERY_S, KINDS, UPDATED_APPS, UPGRADES
+from tests.e2e.homelab.year.plan import BACKUP_EVERY_S, CALM_S, COPY_EVERY_S, DRILL_EVERY_S, KINDS, UPDATED_APPS, UPGRADES
 
 History = Sequence[Record]
 
@@ -20,7 +20,7 @@ WINDOWS_S = {
     ("power_cut", "wiki"): 10,
     # After two intervals, the product calls a backup or a copy late.
     **{("lost_machine", app): 2 * BACKUP_EVERY_S for app in ("wiki", "feeds")},
-    **{("lost_one_of_two", app): 120 for app in ("wiki", "feeds")},
+    **{("lost_one_of_two", app): 2 * COPY_EVERY_S for app in ("wiki", "feeds")},
 }
 """How long before a fault an app may have acknowledged a write that it loses. No other event may lose any."""
 STRIKE_S = 5

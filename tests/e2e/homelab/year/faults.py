@@ -10,6 +10,7 @@ from tests.e2e.homelab.year.course import Course, Review, nothing_to_review
 from tests.e2e.homelab.year.history import Chore
 from tests.e2e.homelab.year.household import Household, holds_soon
 from tests.e2e.homelab.year.machine import Machine
+from tests.e2e.homelab.year.plan import COPY_EVERY_S
 from tests.e2e.homelab.year.watchers import repeating
 
 OFF_S = 5
@@ -62,7 +63,7 @@ def lost_one_of_two(course: Course) -> Review:
     home = course.home
     second = home.lan.add_node(f"cellar{next(home.numbers)}", inviter=home.server, kind=Machine)
     assert holds_soon(lambda: _has_current_copies(home)), "the second machine has not got its copies"
-    time.sleep(course.event.variant)
+    time.sleep(course.event.variant % COPY_EVERY_S)
     course.at_s = time.time()
     _destroy_server(home)
     _await_notice(home, "machine", "recover on the second machine")
@@ -79,8 +80,12 @@ def _await_notice(home: Household, topic: str, chore: str) -> None:
 
 
 def _has_current_copies(home: Household) -> bool:
-    states = [vm["copies"]["state"] for vm in home.server.client.fetch(LIST_VMS)]
-    return "current" in states and set(states) <= {"current", "off"}
+    """A busy machine stretches its interval, and says so. Such a copy counts for as long as a current one would."""
+    copies = [vm["copies"] for vm in home.server.client.fetch(LIST_VMS) if vm["copies"]["state"] != "off"]
+    since_ms = 1000 * (time.time() - COPY_EVERY_S)
+    return bool(copies) and all(
+        each["state"] == "current" or (each["state"] == "degraded" and each["taken_ms"] > since_ms) for each in copies
+    )
 
 
 def _destroy_server(home: Household) -> None:

@@ -27,7 +27,7 @@ _TOPICS = {
     "machine": r"^the machine (\S+) is offline",
     "service": r"^(.+?) is (?:down|failing|unreachable|still)",
     "folder": r"the host folder (\S+ of \S+)",
-    "copy": r"^(\S+) (?:has no current copy|gets no new backups)",
+    "copy": r"^(.+?) (?:has no current copy|gets no new backups)",
     "quorum": r"(no quorum)",
 }
 EVENTS = ("updated", "update", "upgrade", "inconclusive")

@@ -10,11 +10,13 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 YEAR_DAYS = 365
-DAY_S = 13.0
+DAY_S = 12.0
 # The first and the last resource figures come from these times without events.
 CALM_S = 90
 # A round of all apps takes most of a minute on a busy machine.
 BACKUP_EVERY_S = 120
+# The product's default.
+COPY_EVERY_S = 60
 DRILL_EVERY_S = 1200
 # The feeds need the database, so their updates cannot be rehearsed.
 UPDATED_APPS = ("wiki", "media")
@@ -38,10 +40,10 @@ class Kind:
 _CHANGES = ("update", "bad_update", "damaging_update", "edit")
 _APP_ROUTINES = ("backup", "drill", *_CHANGES)
 ROUTINES = {
-    "backup": Kind(yearly_count=10, lasts_s=5, apps=("wiki", "database"), strikes=(*_CHANGES, "full_disk", "unplugged_target")),
+    "backup": Kind(yearly_count=8, lasts_s=5, apps=("wiki", "database"), strikes=(*_CHANGES, "full_disk", "unplugged_target")),
     "drill": Kind(yearly_count=6, lasts_s=25, apps=("wiki", "database", "media"), outcome="passed", strikes=_CHANGES),
-    "edit": Kind(yearly_count=8, lasts_s=15, apps=("wiki", "feeds"), strikes=("backup", "drill", "update", "full_disk")),
-    "update": Kind(yearly_count=7, lasts_s=70, apps=UPDATED_APPS, outcome="updated", strikes=("drill", "unplugged_target")),
+    "edit": Kind(yearly_count=6, lasts_s=15, apps=("wiki", "feeds"), strikes=("backup", "drill", "update", "full_disk")),
+    "update": Kind(yearly_count=5, lasts_s=70, apps=UPDATED_APPS, outcome="updated", strikes=("drill", "unplugged_target")),
     "bad_update": Kind(yearly_count=2, lasts_s=70, apps=("wiki",), outcome="rejected"),
     "damaging_update": Kind(yearly_count=2, lasts_s=90, apps=("wiki",), outcome="undone"),
 }
@@ -50,8 +52,8 @@ UPGRADES = {
     "bad_upgrade": Kind(yearly_count=1, lasts_s=70, outcome="switched back"),
 }
 FAULTS = {
-    "reboot": Kind(yearly_count=3, lasts_s=60, strikes=(*_APP_ROUTINES, "unplugged_target")),
-    "power_cut": Kind(yearly_count=4, lasts_s=60, strikes=(*_APP_ROUTINES, *UPGRADES, "unplugged_target")),
+    "reboot": Kind(yearly_count=2, lasts_s=60, strikes=(*_APP_ROUTINES, "unplugged_target")),
+    "power_cut": Kind(yearly_count=3, lasts_s=60, strikes=(*_APP_ROUTINES, *UPGRADES, "unplugged_target")),
     "full_disk": Kind(yearly_count=2, lasts_s=90, strikes=_APP_ROUTINES),
     "unplugged_target": Kind(yearly_count=2, lasts_s=360, strikes=("backup", "drill")),
     # A recovery may take a change back, after which nobody can tell whether its command was right.

@@ -27,7 +27,7 @@ def test_a_year_has_each_kind_as_often_as_stated_and_a_day_has_each_once():
 
 
 def test_only_the_chosen_kinds_are_drawn():
-    assert kinds_in(draw(1, days=183, kinds=["power_cut", "edit"])) == {"power_cut": 2, "edit": 4}
+    assert kinds_in(draw(1, days=183, kinds=["power_cut", "edit"])) == {"power_cut": 2, "edit": 3}
 
 
 def test_the_episodes_are_spread_over_the_days():
