@@ -38,8 +38,9 @@ from tests.e2e.homelab.reference.images import fossil, images, postgres
 from tests.e2e.homelab.reference.visitor import DOMAIN, FEEDS_TOKEN, LOGIN, Visitor, Writer
 
 PROJECTS = ("database", "proxy", "feeds", "wiki", "downloads", "media")
-ON_HOST = ("proxy", "wiki", "media") if os.environ.get("FORMATION_TEST_MIXED_HOME") else ()
-"""The projects that run on the host's kernel. Each exchanges requests or files with one in a VM."""
+_MIXED = os.environ.get("FORMATION_TEST_MIXED_HOME")
+ON_HOST = PROJECTS if _MIXED == "all" else ("proxy", "wiki", "media") if _MIXED else ()
+"""The projects that run on the host's kernel. In a mixed home, each exchanges requests or files with one in a VM."""
 PATIENCE_S = 240
 USER_ID = 1000
 # With this, reading the wiki's database takes long enough for several commits to happen meanwhile.
