@@ -26,7 +26,7 @@ _FETCH_BASE = (
     "from formation.pack.base.rootfs import prepare_base; from tests.cache import CACHE; "
     "prepare_base(CACHE, report=print).prepare_crun()"
 )
-_FETCH_PACKAGES = "python3 -m pip download --quiet --no-deps --requirement requirements.lock --dest ../packages"
+_FETCH = ".venv/bin/python -m pip download --quiet --no-deps --dest ../packages"
 
 
 class Clone:
@@ -85,11 +85,11 @@ def check(home: Home, version: str, boot_ids: list[str]) -> None:
 
 def test_no_write_is_lost(clone: Clone, home: Home) -> None:
     boot_ids, formation = guests(home), home.server.formation
-    # The way back is built from the clone's history, with packages that the upgrade of .venv removes.
-    clone.run(f".venv/bin/{_FETCH_PACKAGES}")
+    # A directory stands in for the package index. The way back needs packages that the upgrade of .venv removes.
+    clone.run(f"{_FETCH} --requirement requirements.lock", f"{_FETCH} setuptools wheel packaging")
     home.server.env |= {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(clone.path.with_name("packages"))}
     clone.repository.add_today()
-    clone.run("git pull --quiet", "./bootstrap install")
+    clone.run("git pull --quiet", "./bootstrap install", f"{_FETCH} --requirement requirements.lock")
     formation("upgrade")
     check(home, __version__, boot_ids)
 
