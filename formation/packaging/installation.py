@@ -34,6 +34,8 @@ from formation.packaging.location import CURRENT, LAUNCHER, MODULE_ARGUMENTS, OR
 
 PREVIOUS, CANDIDATE = "previous", "candidate"
 VERSION_FILE = "version.json"
+LOCK_FILE = "requirements.lock"
+"""Each clone has it."""
 # Other users run the node's workers, and the commands of its operators.
 UMASK = 0o022
 WRITE_HINT = "check the free space, and the directory's owner"
@@ -147,9 +149,20 @@ class Installation:
                 new.replace(path)
             sync_directory(self.root)
 
+    def keep_as_previous(self, old: Copy | None, new: Copy) -> None:
+        """Make `old` the version for `--undo`, unless `new` is only another copy of it."""
+        if old is None or old.identity != new.identity:
+            self.point(PREVIOUS, old.path if old else None)
+
     def origin(self) -> Origin | None:
-        """Return what the installation was made from."""
-        return read_file(self.root / "origin.json", Origin, fix="remove the file, and run formation node install")
+        """Return what the installation was made from. If the record is lost, the link tells most of that."""
+        with suppress(UnreadableFileError):
+            if recorded := read_file(self.root / "origin.json", Origin, fix=""):
+                return recorded
+        with suppress(OSError):
+            prefix = (self.root / ORIGIN).readlink()
+            return Origin(prefix=str(prefix), clone=str(prefix.parent) if (prefix.parent / LOCK_FILE).exists() else "")
+        return None
 
     def note_origin(self, origin: Origin) -> None:
         """Record that, and make its `formation` run the current version."""
@@ -158,7 +171,10 @@ class Installation:
 
     def last_upgrade(self) -> UpgradeRecord | None:
         """Return the latest switch. One that has lost its process has the outcome that the launcher gives it."""
-        record = read_file(self.root / "last-upgrade.json", UpgradeRecord, fix="remove the file")
+        record = None
+        # The links decide what runs, so a damaged record must not stand in the way of an upgrade or an undo.
+        with suppress(UnreadableFileError):
+            record = read_file(self.root / "last-upgrade.json", UpgradeRecord, fix="")
         if record is None or record.outcome != "checking" or self._is_checking():
             return record
         is_done = (current := self.copy()) is not None and current.identity == record.new
@@ -195,8 +211,9 @@ class Installation:
         commands = [_command_line(int(name)) for name in os.listdir("/proc") if name.isdecimal()]
         for path in self.versions.resolve().iterdir():
             if path not in linked and not any(os.fsencode(f"{path}/") in command for command in commands):
-                (path / VERSION_FILE).unlink(missing_ok=True)
-                shutil.rmtree(path, ignore_errors=True)
+                with suppress(OSError):
+                    (path / VERSION_FILE).unlink(missing_ok=True)
+                    shutil.rmtree(path, ignore_errors=True)
 
     def _is_checking(self) -> bool:
         with suppress(OSError), (self.root / "lock").open("rb") as lock:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 import os
 import platform
 import shlex
@@ -20,15 +21,21 @@ from formation.core.errors import HostError, NotFoundError, UsageError
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.formats import encode_file
 from formation.core.files.os_errors import host_errors
-from formation.packaging.installation import VERSION_FILE, WRITE_HINT, Copy, Installation, Origin
+from formation.packaging.installation import LOCK_FILE, VERSION_FILE, WRITE_HINT, Copy, Installation, Origin
 from formation.packaging.location import IMPORT_VARIABLES, UPGRADE_MARK
 from formation.packaging.versions import git
-from formation.packaging.versions.environment import PYTHON, find_distribution, make_environment, read_pins, site_packages
-from formation.packaging.versions.programs import run
+from formation.packaging.versions.environment import (
+    PYTHON,
+    find_distribution,
+    has_intact_packages,
+    make_environment,
+    read_pins,
+    site_packages,
+)
+from formation.packaging.versions.programs import SPACE_HINT, run
 from formation.packaging.versions.wheel import LOCK_MEMBER, Wheel
 
 _PACKAGE = Path(__file__).parents[2]
-_LOCK_FILE = "requirements.lock"
 _BACKEND = "hatchling"
 # A copy takes 250 MiB, and the node needs space on the same disk in most homes.
 FREE_MIN_BYTES = 768 * 1024 * 1024
@@ -39,7 +46,7 @@ def own_origin() -> Origin | None:
     """Return what this process runs from; None if that is a copy."""
     if Installation.of_process() is not None:
         return None
-    return Origin(prefix=sys.prefix, clone=str(_PACKAGE.parent) if (_PACKAGE.parent / _LOCK_FILE).exists() else "")
+    return Origin(prefix=sys.prefix, clone=str(_PACKAGE.parent) if (_PACKAGE.parent / LOCK_FILE).exists() else "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +60,8 @@ class Builder:
 
     def wheel_of(self, source: str, tag: str | None) -> Wheel:
         """Return the wheel of a file, of a clone or one of its revisions, or of a revision at a git URL."""
-        path = Path(source).expanduser().absolute()
+        path = Path(source).expanduser()
+        path = path.absolute() if path.exists() else path
         if path.is_file():
             if tag is not None:
                 raise UsageError(f"{source} is a file, which has no tags", hint="leave out --tag")
@@ -82,7 +90,7 @@ class Builder:
             )
         path = self._new_directory() / f"formation-{found.version}-py3-none-any.whl"
         with (
-            host_errors(f"cannot copy {origin.prefix}", hint=WRITE_HINT),
+            host_errors(f"cannot copy {origin.prefix}", hint=SPACE_HINT),
             zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED, strict_timestamps=False) as archive,
         ):
             for file in found.files or ():
@@ -91,13 +99,16 @@ class Builder:
         return Wheel.read(path)
 
     def copy_of(self, wheel: Wheel, installation: Installation) -> Copy:
-        """Return the installation's copy of a wheel, and make it if there is none. The caller holds the lock."""
+        """Return the installation's intact copy of a wheel, and make it if there is none. The caller holds the lock."""
         digest = hashlib.sha256(os.fsencode(f"{wheel.identity.digest} {PYTHON}")).hexdigest()
-        path = installation.versions.resolve() / f"{wheel.identity.version}-{digest[:12]}"
-        if found := Copy.at(path):
-            return found
+        versions, name = installation.versions.resolve(), f"{wheel.identity.version}-{digest[:12]}"
+        for found in filter(None, map(Copy.at, sorted(versions.glob(f"{name}*")))):
+            if wheel.is_unpacked_in(site_packages(found.path)) and has_intact_packages(found.path):
+                return found
         _check_python(wheel)
-        shutil.rmtree(path, ignore_errors=True)
+        # The node, or this command, may still be running from a damaged copy.
+        paths = (versions / (f"{name}-{count}" if count else name) for count in itertools.count())
+        path = next(each for each in paths if not each.exists())
         if shutil.disk_usage(path.parent).free < FREE_MIN_BYTES:
             raise HostError(f"{path.parent} has less than {FREE_MIN_BYTES >> 20} MiB free", hint="free some space on its disk")
         try:
@@ -127,31 +138,41 @@ class Builder:
         replace_durably(path / VERSION_FILE, encode_file(wheel.identity))
 
     def _build(self, tree: Path) -> Wheel:
-        if not all((tree / name).is_file() for name in ("pyproject.toml", _LOCK_FILE, "formation/__init__.py")):
+        if not all((tree / name).is_file() for name in ("pyproject.toml", LOCK_FILE, "formation/__init__.py")):
             raise UsageError(f"{tree} is not a clone of Formation", hint="give the directory that has the file bootstrap")
         directory = self._new_directory()
-        with host_errors(f"cannot build {tree}", hint="check that you can read it, and the free space"):
-            lock = (tree / _LOCK_FILE).read_text(errors="replace")
+        with host_errors(f"cannot build {tree} in {self.scratch.parent}", hint=f"check that you can read it, or {SPACE_HINT}"):
+            lock = (tree / LOCK_FILE).read_text(errors="replace")
             # Releases before 0.5.0 pin no build backend, and leave the lock file out of their wheels.
             make_environment(
                 directory, (_BACKEND,), lock=lock if _BACKEND in read_pins(lock) else _own_lock(), donors=self.donors
             )
             command = (directory / "bin/python", "-I", "-m", _BACKEND, "build", "--target=wheel", "--directory", directory)
-            run(*command, cwd=tree, what=f"cannot build {tree}", hint=_BROKEN_HINT)
+            run(*command, cwd=self._without_strays(tree), what=f"cannot build {tree}", hint=_BROKEN_HINT)
             (path,) = directory.glob("*.whl")
             with zipfile.ZipFile(path, "a") as archive:
                 if LOCK_MEMBER not in archive.namelist():
                     archive.writestr(LOCK_MEMBER, lock)
         return Wheel.read(path)
 
+    def _without_strays(self, tree: Path) -> Path:
+        """The backend would pack an example's `.env` and data, and a wheel goes to other machines and is readable by all."""
+        if (names := git.source_files(tree)) is None:
+            return tree
+        clean = self._new_directory()
+        for name in names:
+            (clean / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(tree / name, clean / name)
+        return clean
+
     def _new_directory(self) -> Path:
-        with host_errors(f"cannot write in {self.scratch}", hint=WRITE_HINT):
+        with host_errors(f"cannot write in {self.scratch}", hint=SPACE_HINT):
             return Path(mkdtemp(dir=self.scratch))
 
 
 def _own_lock() -> str:
     shipped = _PACKAGE.parent / LOCK_MEMBER
-    return (shipped if shipped.exists() else _PACKAGE.parent / _LOCK_FILE).read_text()
+    return (shipped if shipped.exists() else _PACKAGE.parent / LOCK_FILE).read_text()
 
 
 def _check_python(wheel: Wheel) -> None:

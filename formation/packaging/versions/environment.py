@@ -22,7 +22,7 @@ from tempfile import NamedTemporaryFile
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 
-from formation.core.errors import UsageError
+from formation.core.errors import HostError, UsageError
 from formation.packaging.versions.programs import run
 
 PYTHON = Path(os.path.realpath(getattr(sys, "_base_executable", sys.executable)))
@@ -102,9 +102,15 @@ def find_distribution(name: str, prefix: Path) -> Distribution | None:
     return next(iter(distributions(name=name, path=[str(site_packages(prefix))])), None)
 
 
+def has_intact_packages(prefix: Path) -> bool:
+    """Whether the files of all packages but Formation match their recorded hashes."""
+    records = (path for path in site_packages(prefix).glob("*.dist-info") if not path.name.startswith("formation-"))
+    return all(_intact_files(Distribution.at(path)) for path in records)
+
+
 def _requirements_of(name: str, prefix: Path) -> list[str]:
-    found = find_distribution(name, prefix)
-    assert found is not None
+    if (found := find_distribution(name, prefix)) is None:
+        raise HostError(f"pip has not installed {name} into {prefix}", hint="check its settings with pip config list")
     return found.requires or []
 
 
@@ -161,4 +167,7 @@ def _download(pins: Sequence[Pin], prefix: Path) -> None:
         # Debian 12's pip would otherwise need the package `wheel`, which a new virtual environment lacks.
         options = ("--quiet", "--disable-pip-version-check", "--no-deps", "--no-compile", "--use-pep517", "--require-hashes")
         names = ", ".join(pin.requirement.name for pin in pins)
-        run(python, "-I", "-m", "pip", "install", *options, "-r", file.name, what=f"cannot install {names}", hint=_PIP_HINT)
+        # The user's settings of pip may choose the index and the proxy, but not the destination.
+        destination = ("--no-user", "--target=", f"--prefix={prefix}", "--root=/")
+        command = (python, "-I", "-m", "pip", "install", *options, *destination, "-r", file.name)
+        run(*command, what=f"cannot install {names}", hint=_PIP_HINT)

@@ -1,4 +1,4 @@
-"""Gets the files of one commit, from a clone or a server. Functions raise HostError."""
+"""Gets the files of a clone, or of one commit from a clone or a server. Functions raise HostError."""
 
 from __future__ import annotations
 
@@ -14,11 +14,24 @@ _PROTOCOLS = "https:ssh:file"
 _VERSION_FILE = "formation/__init__.py"
 # More than the pulls between two restarts of a node.
 _REFLOG_COUNT_MAX = 200
+# Editors and merges leave these.
+_LITTER = (".*", "*~", "\\#*", "*.orig", "*.rej")
 
 
 def is_url(source: str) -> bool:
     """Whether git would take this for another machine's repository, or for a file URL."""
     return re.match(r"[a-z][a-z+]*://|[\w.@-]+:", source) is not None
+
+
+def source_files(clone: Path) -> list[str] | None:
+    """Return the tracked files and the new code, but nothing else that the user keeps there; None if git does not know."""
+    if (clone / ".git").exists():
+        with suppress(HostError):
+            tracked = _git(clone, "ls-files", "-z")
+            excluded = ("--exclude-standard", *(f"--exclude={pattern}" for pattern in _LITTER))
+            new = _git(clone, "ls-files", "-z", "--others", *excluded, "--", "formation")
+            return [name for name in (tracked + new).split("\0") if (clone / name).is_file()]
+    return None
 
 
 def export(clone: Path, revision: str, directory: Path) -> None:

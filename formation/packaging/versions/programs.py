@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import subprocess
 from collections.abc import Mapping
@@ -14,6 +15,7 @@ from formation.packaging.location import isolated
 TIMEOUT_S = 30 * 60
 # The cause is at the end of the output.
 _SHOWN_LINE_COUNT = 8
+SPACE_HINT = "free some space; if the temporary directory is too small, set TMPDIR to another"
 
 
 def run(*command: str | Path, what: str, hint: str, cwd: Path | None = None, env: Mapping[str, str] | None = None) -> str:
@@ -35,5 +37,7 @@ def run(*command: str | Path, what: str, hint: str, cwd: Path | None = None, env
         raise HostError(f"{what}: {command[0]} took more than {TIMEOUT_S // 60} minutes", hint=hint) from None
     if done.returncode:
         lines = [line for line in (done.stderr.strip() or done.stdout).splitlines() if line.strip()][-_SHOWN_LINE_COUNT:]
-        raise HostError("\n".join((f"{what}:", *(lines or [f"exit status {done.returncode}"]))), hint=hint)
+        is_full = any(os.strerror(number) in done.stdout + done.stderr for number in (errno.ENOSPC, errno.EDQUOT))
+        message = "\n".join((f"{what}:", *(lines or [f"exit status {done.returncode}"])))
+        raise HostError(message, hint=SPACE_HINT if is_full else hint)
     return done.stdout

@@ -6,6 +6,7 @@ import hashlib
 import re
 import zipfile
 import zlib
+from contextlib import suppress
 from dataclasses import dataclass
 from email.parser import BytesParser
 from pathlib import Path
@@ -67,6 +68,13 @@ class Wheel:
                 path = Path(archive.extract(member, directory))
                 if member.external_attr >> 16 & 0o100:
                     path.chmod(0o755)
+
+    def is_unpacked_in(self, directory: Path) -> bool:
+        """Whether its code is there, unchanged."""
+        with suppress(OSError), zipfile.ZipFile(self.path) as archive:
+            names = (name for name in archive.namelist() if name.startswith("formation/") and not name.endswith("/"))
+            return all((directory / name).read_bytes() == archive.read(name) for name in names)
+        return False
 
 
 def _digest(files: dict[str, bytes]) -> str:

@@ -12,6 +12,7 @@ from formation.core.errors import ConflictError
 from formation.core.files.formats import encode_file
 from formation.packaging.installation import (
     CANDIDATE,
+    LOCK_FILE,
     PREVIOUS,
     VERSION_FILE,
     Copy,
@@ -84,3 +85,15 @@ def test_pruning_keeps_what_is_linked_or_in_use(installation: Installation) -> N
         helper.stdout.readline()
         installation.prune()
     assert sorted(path.name for path in installation.versions.iterdir()) == ["0.2.0", "0.3.0", "1.0.0"]
+
+
+@pytest.mark.parametrize("content", [b"", bytes(100), b'{"format": 99}', None], ids=range(4))
+def test_lost_records_stop_nothing(installation: Installation, tmp_path: Path, content: bytes | None) -> None:
+    origin = Origin(prefix=str(tmp_path / ".venv"), clone=str(tmp_path))
+    (tmp_path / LOCK_FILE).touch()
+    assert installation.origin() is None
+    installation.note_origin(origin)
+    installation.note_upgrade(UpgradeRecord(old=None, new=installation.copy().identity, at_ms=0, outcome="done"))
+    for path in (installation.root / "origin.json", installation.root / "last-upgrade.json"):
+        path.unlink() if content is None else path.write_bytes(content)
+    assert (installation.origin(), installation.last_upgrade()) == (origin, None)

@@ -8,6 +8,7 @@ import io
 import os
 import random
 import subprocess
+import sys
 import zipfile
 from contextlib import suppress
 from pathlib import Path
@@ -19,7 +20,8 @@ from hypothesis import strategies as st
 from formation.core.errors import FormationError, HostError, UsageError
 from formation.packaging.versions import git
 from formation.packaging.versions.builder import Builder
-from formation.packaging.versions.environment import make_environment, read_pins, site_packages
+from formation.packaging.versions.environment import has_intact_packages, make_environment, read_pins, site_packages
+from formation.packaging.versions.programs import run
 from formation.packaging.versions.wheel import LOCK_MEMBER, Wheel
 
 FILES = {"formation/cli/main.py": "", LOCK_MEMBER: "", "formation-1.2.3.dist-info/METADATA": "Version: 1.2.3\n"}
@@ -136,6 +138,54 @@ def test_a_package_that_differs_is_left_to_pip(donor: Path, tmp_path: Path, faul
         make_environment(tmp_path / "new", ["below"], lock="below==2.1" if fault == "version" else LOCK, donors=[donor])
 
 
+def test_a_damaged_copy_is_noticed(donor: Path, tmp_path: Path) -> None:
+    wheel, packages = read(tmp_path, wheel_bytes(FILES)), site_packages(donor)
+    assert not wheel.is_unpacked_in(packages)
+    wheel.unpack(packages)
+    assert (wheel.is_unpacked_in(packages), has_intact_packages(donor)) == (True, True)
+    (packages / "formation/cli/main.py").write_text("(")
+    (packages / "below.py").unlink()
+    assert (wheel.is_unpacked_in(packages), has_intact_packages(donor)) == (False, False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", ["user = yes", "target = {0}/a\nprefix = {0}/b\nroot = {0}/c"], ids=["user", "paths"])
+def test_pip_takes_the_source_from_its_settings_but_not_the_destination(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: str
+) -> None:
+    info = {"METADATA": "Metadata-Version: 2.1\nName: tiny\nVersion: 1\n", "WHEEL": "Wheel-Version: 1.0\n", "RECORD": ""}
+    data = wheel_bytes({"tiny.py": ""} | {f"tiny-1.dist-info/{name}": text for name, text in info.items()})
+    (tmp_path / "tiny-1-py3-none-any.whl").write_bytes(data)
+    (tmp_path / "pip.conf").write_text(f"[install]\n{settings.format(tmp_path)}\n")
+    for name, value in (("CONFIG_FILE", tmp_path / "pip.conf"), ("NO_INDEX", 1), ("FIND_LINKS", tmp_path)):
+        monkeypatch.setenv(f"PIP_{name}", str(value))
+    make_environment(tmp_path / "new", ["tiny"], lock=f"tiny==1 --hash=sha256:{hashlib.sha256(data).hexdigest()}", donors=[])
+    assert (site_packages(tmp_path / "new") / "tiny.py").exists()
+
+
+@pytest.mark.parametrize(
+    ("script", "hint"), [("open('/dev/full', 'wb', 0).write(b'x')", "free some space"), ("1 / 0", "broken")]
+)
+def test_a_full_disk_is_not_blamed_on_the_version(script: str, hint: str) -> None:
+    with pytest.raises(HostError) as caught:
+        run(sys.executable, "-c", script, what="cannot build", hint="broken")
+    assert hint in caught.value.hint
+
+
+def test_a_clone_gives_its_code_without_the_users_files(tmp_path: Path) -> None:
+    tracked, new = ["examples/compose.yaml", "formation/__init__.py"], ["formation/né w.py"]
+    strays = ["examples/.env", "examples/data/db", "formation/.env", "formation/a.py.orig", "formation/#a.py#"]
+    for name in (*tracked, *new, *strays, "formation/deleted.py"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    (tmp_path / "formation/dangling.py").symlink_to("missing")
+    assert git.source_files(tmp_path) is None
+    subprocess.run(("git", "init", "--quiet", tmp_path), check=True)
+    subprocess.run(("git", "add", *tracked, "formation/deleted.py"), cwd=tmp_path, check=True)
+    (tmp_path / "formation/deleted.py").unlink()
+    assert git.source_files(tmp_path) == tracked + new
+
+
 def test_the_commit_of_a_running_node_is_found(tmp_path: Path) -> None:
     def commit(version: str, at_s: int) -> str:
         (tmp_path / "formation/__init__.py").write_text(f'__version__ = "{version}"\n# {at_s}\n')
@@ -148,3 +198,18 @@ def test_the_commit_of_a_running_node_is_found(tmp_path: Path) -> None:
     first, second, third, _ = (commit(*each) for each in (("1.0.0", 100), ("1.0.0", 200), ("2.0.0", 300), ("2.0.0", 400)))
     cases = (("1.0.0", 150), ("1.0.0", 50), ("2.0.0", 350), ("2.0.0", 450), ("0.1.0", 150))
     assert [git.earlier_commit(tmp_path, version, at_s=at_s) for version, at_s in cases] == [first, second, third, None, None]
+
+
+@pytest.mark.slow
+def test_a_wheel_has_only_the_tracked_examples(tmp_path: Path) -> None:
+    project = '[project]\nname = "formation"\nversion = "1.2.3"\n[tool.hatch.build.force-include]\nexamples = "formation/x"\n'
+    tracked = {"pyproject.toml": project, "requirements.lock": "", "examples/compose.yaml": ""}
+    for name, text in (
+        tracked | dict.fromkeys(("formation/__init__.py", "formation/cli/main.py", "examples/.env"), "")
+    ).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    subprocess.run(("git", "init", "--quiet", tmp_path), check=True)
+    subprocess.run(("git", "add", *tracked), cwd=tmp_path, check=True)
+    with zipfile.ZipFile(Builder(tmp_path, (Path(sys.prefix),)).wheel_of(str(tmp_path), None).path) as archive:
+        assert [name for name in archive.namelist() if name.startswith("formation/x/")] == ["formation/x/compose.yaml"]
