@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import signal
 import stat
 import subprocess
@@ -10,12 +11,14 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 from typing import Protocol
 
 from formation.cli.framework.context import Cli
 from formation.cli.service import plan
-from formation.core.errors import ConflictError, HostError
+from formation.core.config import load_settings
+from formation.core.errors import ConflictError, FormationError, HostError
 from formation.core.files.os_errors import host_errors
 from formation.packaging.manager import Manager, run, service_of
 from formation.packaging.units import NODE_UNIT
@@ -83,12 +86,46 @@ class ServiceRunner:
         return ""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Inheritance:
+    """What a restarted node would otherwise take from the command, which cron or sudo may have started."""
+
+    umask: int
+    limits: dict[int, tuple[int, int]]
+    niceness: int
+    cpus: set[int]
+
+    @classmethod
+    def of(cls, pid: int) -> Inheritance:
+        """Read that of a process. Raises OSError."""
+        status = Path(f"/proc/{pid}/status").read_text(errors="replace")
+        kinds = {getattr(resource, name) for name in dir(resource) if name.startswith("RLIMIT_")}
+        return cls(
+            umask=int(status.partition("\nUmask:")[2].partition("\n")[0] or "022", 8),
+            limits={kind: resource.prlimit(pid, kind) for kind in kinds},
+            niceness=os.getpriority(os.PRIO_PROCESS, pid),
+            cpus=os.sched_getaffinity(pid),
+        )
+
+    def adopt(self) -> None:
+        """Give it to this process, as far as its privileges allow."""
+        os.umask(self.umask)
+        for kind, limits in self.limits.items():
+            with suppress(OSError, ValueError):
+                resource.setrlimit(kind, limits)
+        with suppress(OSError):
+            os.setpriority(os.PRIO_PROCESS, 0, self.niceness)
+        with suppress(OSError):
+            os.sched_setaffinity(0, self.cpus)
+
+
 @dataclass(slots=True, kw_only=True)
 class ProcessRunner:
-    """A node that was started by hand. It gets the same arguments, environment, directory and log again."""
+    """A node that was started by hand. It gets the same arguments, environment, limits, directory and log again."""
 
     command: Sequence[str]
     environment: dict[str, str]
+    inheritance: Inheritance
     directory: str
     outputs: Sequence[int]
     """Its standard output and error."""
@@ -101,7 +138,7 @@ class ProcessRunner:
     def of(cls, pid: int, *, launcher: Path, data_dir: Path) -> ProcessRunner:
         """Record how this process was started. Raises ConflictError if that cannot be repeated."""
         with host_errors(f"cannot inspect the node (pid {pid})", hint="run the command as the user that runs the node"):
-            words = os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes()).split("\0")[:-1]
+            words = _words_of(pid)
             parent = _parent_name(pid)
             if pid == 1 or parent in _CONTAINER_INITS:
                 raise ConflictError("the node is the main process of a container", hint="replace the container's image")
@@ -114,6 +151,7 @@ class ProcessRunner:
             return cls(
                 command=(str(launcher), *words[words.index("node") :]),
                 environment=plan.environment_of(pid),
+                inheritance=Inheritance.of(pid),
                 directory=directory if os.path.isdir(directory) else "/",
                 outputs=[_open_output(pid, fd, data_dir / "node.log") for fd in (1, 2)],
                 is_supervised=parent in _SUPERVISORS,
@@ -139,6 +177,7 @@ class ProcessRunner:
                 stdout=self.outputs[0],
                 stderr=self.outputs[1],
                 start_new_session=True,
+                preexec_fn=self.inheritance.adopt,
             )
 
     def has_failed(self) -> bool:
@@ -168,6 +207,19 @@ def find_runner(cli: Cli, launcher: Path) -> Runner | None:
     return ServiceRunner(manager) if plan.has_service(cli) and manager.show(NODE_UNIT, "ActiveState") != "inactive" else None
 
 
+def own_socket(cli: Cli) -> Path:
+    """Return the socket of this machine's node. A running one may have options and variables that the command lacks."""
+    with suppress(OSError, FormationError):
+        if (pid := plan.lock_holder(cli.path("node.data_dir") / "lock")) and (environment := plan.environment_of(pid)):
+            directory = Path(f"/proc/{pid}/cwd").readlink()
+            options = dict(pairwise(part for word in _words_of(pid) for part in _split_option(word)))
+            config = options.get("--config") or environment.get("FORMATION_CONFIG")
+            flags = {"node.api_socket": options.get("--api-socket")}
+            settings = load_settings(flags, env=environment, config=directory / config if config else None, is_client=True)
+            return directory / Path(settings["node.api_socket"].value).expanduser()
+    return cli.path("node.api_socket")
+
+
 def stop_process(pid: int) -> None:
     """End a node, by force if it hangs. Its store survives that. Raises HostError."""
     kill_s = time.monotonic() + _STOP_S
@@ -194,6 +246,14 @@ def wait_until(is_done: Callable[[], bool], *, what: str) -> None:
         if time.monotonic() > deadline_s:
             raise HostError(f"{what} after {WAIT_S:.0f} s", hint="see journalctl -n 50, then run the command again")
         time.sleep(_POLL_S)
+
+
+def _words_of(pid: int) -> list[str]:
+    return os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes()).split("\0")[:-1]
+
+
+def _split_option(word: str) -> list[str]:
+    return word.split("=", 1) if word.startswith("--") else [word]
 
 
 def _parent_name(pid: int) -> str:

@@ -18,7 +18,7 @@ from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.service import plan
 from formation.cli.service.closing_ports import warn_of_restart
-from formation.cli.service.runner import Runner, find_runner
+from formation.cli.service.runner import Runner, find_runner, own_socket
 from formation.cli.upgrade.health import Health, observe
 from formation.cli.upgrade.level import check_way_back
 from formation.cli.upgrade.switch import Switch, restore_units
@@ -72,7 +72,8 @@ class Machine:
         if self.installation.copy() is None:
             return self.origin_wheel
         try:
-            return None if self.origin_wheel.identity.digest == self.origin.taken_digest else self.origin_wheel
+            is_taken = self.origin_wheel.identity.digest == self.origin.taken_digest
+            return None if is_taken or self._is_origin_behind() else self.origin_wheel
         except NotFoundError:
             # The installed version does not need its clone.
             return None
@@ -80,6 +81,12 @@ class Machine:
     def wheel_of(self, source: str | None, tag: str | None) -> Wheel:
         """Return the version that the arguments of `formation upgrade` name."""
         if source is None and tag is None:
+            if self._is_origin_behind():
+                place, version = self.origin.clone or self.origin.prefix, self.origin_wheel.identity.version
+                raise ConflictError(
+                    f"{place} has version {version}, which is older than the installed one",
+                    hint="update it first, or name a SOURCE; to go back, run formation upgrade --undo",
+                )
             return self.origin_wheel
         if not (source := source or self.origin.clone):
             raise UsageError("Formation was not installed from a clone", hint=f"formation upgrade URL --tag {tag}")
@@ -116,6 +123,11 @@ class Machine:
             self._switch(find_runner(self.cli, self.installation.launcher), current, previous)
             self.installation.point(PREVIOUS, None)
 
+    def _is_origin_behind(self) -> bool:
+        """An upgrade from a wheel, a URL or another machine leaves the origin as it was."""
+        current, offered = self.installation.copy(), self.origin_wheel.identity.version
+        return current is not None and release_of(offered) < release_of(current.identity.version)
+
     @contextmanager
     def _locked(self) -> Iterator[None]:
         data_dir = self.cli.path("node.data_dir")
@@ -135,11 +147,12 @@ class Machine:
                     restore_units(record)
                 self.installation.note_upgrade(msgspec.structs.replace(record, units={}))
             self.installation.write_launcher()
+            # What an interrupted installation has left may take the space that this one needs.
+            self.installation.prune()
             try:
                 yield
             finally:
-                with suppress(OSError):
-                    self.installation.prune()
+                self.installation.prune()
 
     def _health(self) -> Health:
         with suppress(FormationError):
@@ -149,7 +162,10 @@ class Machine:
     def _copy_of(self, wheel: Wheel) -> Copy:
         if (current := self.installation.copy()) is None or current.identity != wheel.identity:
             self.cli.out.remark(f"Installing {wheel.identity.label} in {self.installation.versions}.")
-        return self.builder.copy_of(wheel, self.installation)
+        copy = self.builder.copy_of(wheel, self.installation)
+        if current and current.identity == copy.identity and current != copy:
+            self.cli.out.remark(f"Installed {copy.identity.label} again, because its files or its Python have changed.")
+        return copy
 
     def _note_origin(self) -> None:
         """`node install` upgrades only if the origin's code has changed since this moment."""
@@ -191,7 +207,7 @@ class Machine:
         self._check_state(old, new)
         if old is None or runner is None:
             self._make_current(new)
-            self.installation.point(PREVIOUS, old.path if old else None)
+            self.installation.keep_as_previous(old, new)
         if runner is None:
             self.cli.out.remark(f"The node is not running, and will use {new.identity.label} at its next start.")
             return
@@ -223,13 +239,13 @@ class Machine:
         if not plan.has_service(self.cli):
             return
         command = (*program, "node", "install", "--units-only", *plan.config_options(self.cli))
-        run(*command, what="cannot write the service's units", hint="see formation node install --dry-run", cwd=Path.cwd())
+        run(*command, what="cannot write the service's units", hint="see formation node install --dry-run", cwd=Path())
 
 
 @contextmanager
 def this_machine(cli: Cli, *, timeout_s: float = TIMEOUT_S, is_sure: bool) -> Iterator[Machine]:
     """Yield the machine, with a client for its own node whatever the context is."""
-    local = replace(cli, host=str(cli.path("node.api_socket")), context=None, on="")
+    local = replace(cli, host=str(own_socket(cli)), context=None, on="")
     with TemporaryDirectory(prefix="formation-upgrade-", ignore_cleanup_errors=True) as scratch:
         yield Machine(
             cli=local, installation=Installation.of_user(), scratch=Path(scratch), timeout_s=timeout_s, is_sure=is_sure
@@ -241,4 +257,4 @@ def check_version(cli: Cli, program: Sequence[str], label: str) -> None:
     cli.out.remark(f"Opening a copy of the node's state with {label}.")
     hint = "the node still runs as before; formation doctor checks the original"
     for words, what in ((("node", "--check"), "open the node's state"), (("upgrade", "--status"), "run formation upgrade")):
-        run(*program, *words, *plan.config_options(cli), what=f"{label} cannot {what}", hint=hint, cwd=Path.cwd())
+        run(*program, *words, *plan.config_options(cli), what=f"{label} cannot {what}", hint=hint, cwd=Path())

@@ -24,7 +24,7 @@ from formation.cli.service import plan
 from formation.cli.service.runner import Runner
 from formation.cli.upgrade.health import STABLE_S, Health, watch
 from formation.core.errors import FormationError, HostError, InterruptedByUserError
-from formation.packaging.installation import CANDIDATE, PREVIOUS, Copy, Installation, UpgradeRecord
+from formation.packaging.installation import CANDIDATE, Copy, Installation, UpgradeRecord
 from formation.packaging.location import CURRENT
 from formation.packaging.manager import Manager
 from formation.packaging.units import UNITS
@@ -87,8 +87,7 @@ class Switch:
 
     def _keep(self, record: UpgradeRecord) -> None:
         self.installation.point(CURRENT, self.new.path)
-        if self.old != self.new:
-            self.installation.point(PREVIOUS, self.old.path if self.old else None)
+        self.installation.keep_as_previous(self.old, self.new)
         self.installation.note_upgrade(msgspec.structs.replace(record, outcome="done", units={}))
         self.installation.point(CANDIDATE, None)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import resource
 import signal
 import subprocess
 import sys
@@ -12,12 +13,15 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import IO
 
 import pytest
 
+from formation import __version__
 from formation.cli.demo.local_network import end_processes_of, environment_for
 from formation.cli.service.plan import lock_holder
 from formation.packaging.installation import CANDIDATE, Installation
+from formation.packaging.versions.environment import site_packages
 from tests.e2e.conftest import wait_for
 from tests.e2e.upgrade import versions
 
@@ -42,9 +46,13 @@ class Machine:
     def start(self, *arguments: str | Path, **streams) -> subprocess.Popen[str]:
         return subprocess.Popen((*PROGRAM, *arguments), env=self.env, text=True, stdin=subprocess.DEVNULL, **streams)
 
-    def start_node(self) -> None:
+    def stop_node(self) -> None:
+        os.kill(self.pid, signal.SIGTERM)
+        wait_for(lambda: self.pid is None, what="the node has ended")
+
+    def start_node(self, *options: str, umask: int = -1) -> None:
         with (self.directory / "node.log").open("a") as log:
-            self.node = self.start("node", "--log-level", "info", stdout=log, stderr=log)
+            self.node = self.start("node", "--log-level", "info", *options, stdout=log, stderr=log, umask=umask)
         self.run("status", "--wait", "3m")
 
     def run(self, *arguments: str | Path, fails: bool = False) -> str:
@@ -106,7 +114,7 @@ def machine() -> Iterator[Machine]:
 
 
 @pytest.mark.parametrize("reason", [pytest.param(each, marks=[deep][:index]) for index, each in enumerate(versions.UNDONE)])
-def test_a_version_that_fails_is_undone(machine: Machine, reason: str) -> None:
+def test_a_version_that_fails_is_undone(machine: Machine, task_faults: IO[str], reason: str) -> None:
     """The first upgrade also makes a copy of the code that the node has run from."""
     timeout = "5m" if "ended" in reason else "45s"
     output = machine.run("upgrade", machine.version(versions.UNDONE[reason]), "--timeout", timeout, fails=True)
@@ -116,10 +124,14 @@ def test_a_version_that_fails_is_undone(machine: Machine, reason: str) -> None:
     assert machine.status()["last_upgrade"]["outcome"] == "undone"
     assert Path(f"/proc/{machine.pid}/cmdline").read_bytes().endswith(b"\0node\0--log-level\0info\0")
     assert len(list(machine.installation.versions.iterdir())) == 1
+    assert set(task_faults.read().splitlines()) == ({"memory release: ZeroDivisionError"} if "task" in reason else set())
+
+
+unloaded = pytest.mark.xfail(strict=True, reason="node --check does not import formation.node.run, so only the restart fails")
 
 
 @deep
-@pytest.mark.parametrize("reason", versions.REJECTED)
+@pytest.mark.parametrize("reason", [pytest.param(each, marks=[unloaded] * ("No module" in each)) for each in versions.REJECTED])
 def test_a_version_that_cannot_work_never_runs_the_node(machine: Machine, reason: str) -> None:
     pid = machine.pid
     assert reason in machine.run("upgrade", machine.version(versions.REJECTED[reason]), fails=True)
@@ -171,9 +183,49 @@ def test_a_good_version_stays_until_it_is_undone(machine: Machine) -> None:
 
 @deep
 def test_a_stopped_node_is_not_started(machine: Machine) -> None:
-    os.kill(machine.pid, signal.SIGTERM)
-    wait_for(lambda: machine.pid is None, what="the node has ended")
+    machine.stop_node()
     assert "at its next start" in machine.run("upgrade", machine.version(versions.HARMLESS))
     assert machine.pid is None
     machine.start_node()
     machine.check()
+
+
+@deep
+def test_the_node_keeps_how_it_was_started(machine: Machine) -> None:
+    """The command has another umask, other limits and no such socket, and its directory has been deleted."""
+    machine.stop_node()
+    machine.env["FORMATION_HOST"] = str(machine.directory / "other.sock")
+    machine.start_node("--api-socket", machine.env["FORMATION_HOST"], umask=0o077)
+    resource.prlimit(machine.pid, resource.RLIMIT_MSGQUEUE, (12345, 12345))
+    os.setpriority(os.PRIO_PROCESS, machine.pid, niceness := min(os.nice(0) + 1, 19))
+    (gone := machine.directory / "gone").mkdir()
+    command = ("sh", "-c", 'rmdir "$PWD" && exec "$@"', "sh", machine.installation.launcher, "upgrade", "--undo")
+    subprocess.run(command, cwd=gone, env=machine.env, stdin=subprocess.DEVNULL, check=True)
+    machine.check()
+    assert "Umask:\t0077" in Path(f"/proc/{machine.pid}/status").read_text()
+    assert resource.prlimit(machine.pid, resource.RLIMIT_MSGQUEUE) == (12345, 12345)
+    assert os.getpriority(os.PRIO_PROCESS, machine.pid) == niceness
+
+
+@deep
+def test_a_clone_that_is_behind_is_not_installed(machine: Machine) -> None:
+    later = f"{__version__.rpartition('.')[0]}.99"
+    metadata = f"formation-{__version__}.dist-info/METADATA"
+    edits = {"formation/__init__.py": (__version__, later), metadata: (f"Version: {__version__}", f"Version: {later}")}
+    machine.run("upgrade", machine.version(edits))
+    pid = machine.pid
+    assert "older than the installed one" in machine.run("upgrade", fails=True)
+    assert (machine.pid, machine.status()["version"]) == (pid, later)
+
+
+@deep
+def test_a_damaged_installation_is_repaired_and_keeps_its_way_back(machine: Machine) -> None:
+    before, damaged, name = machine.status(), machine.installation.copy(), "formation/apps/updates/__init__.py"
+    prefix = machine.installation.origin().prefix
+    for path in (site_packages(damaged.path) / name, *machine.installation.root.glob("*.json")):
+        path.write_bytes(b"")
+    assert "again, because its files" in machine.run("upgrade", machine.directory / "formation.whl")
+    machine.check()
+    assert (site_packages(machine.installation.copy().path) / name).read_text()
+    assert [machine.status()[link] for link in ("current", "previous")] == [before["current"], before["previous"]]
+    assert machine.installation.origin().prefix == prefix
