@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from formation.api.vms import LIST_VMS
+from tests.e2e.homelab.reference.home import PROJECTS
 from tests.e2e.homelab.year import notices
 from tests.e2e.homelab.year.course import Course, Review, nothing_to_review
 from tests.e2e.homelab.year.history import Chore
@@ -99,3 +100,9 @@ def _recover_on(home: Household, server: Machine) -> None:
     home.usb_disk.attach()
     home.server = server
     server.formation("recover", "--from", home.usb, "--yes")
+    assert holds_soon(lambda: _has_all_backups(server), pause_s=10), "the backups have not continued after the recovery"
+
+
+def _has_all_backups(server: Machine) -> bool:
+    (target,) = server.json("backup", "target", "list")
+    return {app for app, last in target["apps"].items() if last["done_ms"]} == set(PROJECTS)

@@ -93,10 +93,12 @@ def sample(home: Home, recorder: Recorder) -> None:
     with suppress(OSError, FormationError):
         node = Path(f"/proc/{server.node_pid()}")
         problems = sorted({each["kind"] for each in server.client.fetch(GET_STATUS)["warnings"] if "kind" in each})
+        places = [Path(line.split()[4]) for line in (node / "mountinfo").read_text().splitlines()]
         usage = {
             "memory_mib": sum(map(int, re.findall(r"(?:RssAnon|VmSwap):\s*(\d+)", (node / "status").read_text()))) // KIB,
             "descriptors": len(list((node / "fd").iterdir())),
-            "mounts": len((node / "mountinfo").read_text().splitlines()),
+            # The disks of all machines are mounted there.
+            "mounts": sum(place.parent != home.lan.directory for place in places),
             "processes": len(server.processes()),
             "disk_mib": server.disk.used_bytes() // MIB,
         }
