@@ -184,6 +184,8 @@ def test_what_is_not_back_stays_a_problem_and_the_same_command_goes_on(lost, tmp
         await trio.sleep(90)
         missing = sorted(text.removeprefix("the recovery has not brought back ") for text in texts(world, "recovery"))
         assert missing == ["app blog", "backup target second", "the settings of blog"], messages
+        # A recovery that takes this long may still be running, and its restored destinations must get no alarm.
+        assert not [each for each in world[0].diagnostics.problems.ongoing() if each.kind == "recovery"]
 
         (db,) = world.processes("db")
         assert (await run(line))[0] == 1

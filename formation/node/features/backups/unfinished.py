@@ -15,6 +15,8 @@ from formation.core.spec import Desired
 from formation.node.owner.problem import Problem
 from formation.node.queries.local import LocalNode
 
+# A recovery that is still running lacks the same things, and restores the owner's destinations before it is done.
+RECOVERY_DELAY_S = 3600.0
 _NAME_LENGTH_MAX = 253
 _HINT = "run formation recover again, with the same --from"
 _URLS_HINT = "formation recover tries them again, and names the cause"
@@ -56,6 +58,7 @@ def unfinished_recoveries(local: LocalNode) -> Iterator[Problem]:
                 text=f"the recovery has not brought back {part} {name}",
                 hint=f"{_URLS_HINT if part is Part.URLS else _HINT}; to do without it: formation recover --forget",
                 account=entry.account,
+                delay_s=RECOVERY_DELAY_S,
                 is_shared=True,
             )
 
