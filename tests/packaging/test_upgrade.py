@@ -105,7 +105,7 @@ def installed(tree: Path, release: str, install=User.install) -> Iterator[User]:
 
 def test_the_first_release_is_upgraded_without_a_way_back(tree: Path) -> None:
     with installed(tree, FIRST) as user:
-        user.type(_PULL, "./bootstrap install", _UPGRADE)
+        assert "--undo" not in user.type(_PULL, "./bootstrap install", _UPGRADE)
         user.check(__version__)
         assert f"cannot go back to version {FIRST}" in user.type("! formation upgrade --undo")
         user.check(__version__)

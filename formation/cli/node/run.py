@@ -138,6 +138,7 @@ def check(flags: dict[str, Any], *, config: Path | None) -> int:
     settings = node_settings(load_settings(flags, config=config))
     set_up_logs(level="error", form="auto", is_for_good=False)
 
+    from formation.node import run as _  # noqa: F401 - an error in any module of the node shows now
     from formation.node.state_check import check_state
     from formation.node.wiring.adapters import import_libp2p
 

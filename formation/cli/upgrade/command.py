@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
@@ -77,7 +78,7 @@ def upgrade(
 def _change(cli: Cli, machine: Machine, source: str | None, tag: str | None, *, is_undo: bool, is_local: bool) -> None:
     from formation.cli.upgrade.cluster import upgrade_machines
 
-    wheel = None if is_undo else machine.wheel_of(source, tag)
+    wheel = None if is_undo else machine.wheel_of(source, tag, node_version="" if is_local else _node_version(cli))
 
     def change_this_machine() -> None:
         if wheel is None:
@@ -93,20 +94,20 @@ def _change(cli: Cli, machine: Machine, source: str | None, tag: str | None, *, 
         upgrade_machines(replace(cli), wheel.path if wheel else None, upgrade_local=upgrade_local, yes=machine.is_sure)
 
 
-def _responds(cli: Cli) -> bool:
+def _node_version(cli: Cli) -> str:
+    """Return that of the connected node; empty if it does not respond."""
     from formation.api.node import GET_STATUS
 
     try:
-        replace(cli).own_client.fetch(GET_STATUS)
+        return replace(cli).own_client.fetch(GET_STATUS)["node"]["version"]
     except FormationError:
-        return False
-    return True
+        return ""
 
 
 def _show(cli: Cli, machine: Machine, *, is_all: bool) -> None:
     import msgspec
 
-    from formation.cli.upgrade.level import describe_level
+    from formation.cli.upgrade.level import check_way_back, describe_level
     from formation.packaging.installation import PREVIOUS
 
     installation = machine.installation
@@ -122,10 +123,12 @@ def _show(cli: Cli, machine: Machine, *, is_all: bool) -> None:
         return
     cli.out.line(f"This machine has Formation {current.identity.label if current else __version__}.")
     if previous is not None:
-        cli.out.line(f"The previous version, for formation upgrade --undo, is {previous.identity.label}.")
+        with suppress(FormationError):
+            check_way_back(machine.cli, previous.identity.version)
+            cli.out.line(f"The previous version, for formation upgrade --undo, is {previous.identity.label}.")
     if record is not None and is_all:
         when = time.strftime("%Y-%m-%d %H:%M", time.localtime(record.at_ms / 1000))
         outcome = ": ".join(filter(None, (_OUTCOMES[record.outcome], record.reason)))
         cli.out.line(f"The switch to {record.new.label} on {when} {outcome}.")
-    if _responds(cli):
+    if _node_version(cli):
         describe_level(replace(cli))

@@ -78,10 +78,10 @@ class Machine:
             # The installed version does not need its clone.
             return None
 
-    def wheel_of(self, source: str | None, tag: str | None) -> Wheel:
-        """Return the version that the arguments of `formation upgrade` name."""
+    def wheel_of(self, source: str | None, tag: str | None, *, node_version: str = "") -> Wheel:
+        """Return the version that the arguments of `formation upgrade` name. A laptop knows only the `node_version`."""
         if source is None and tag is None:
-            if self._is_origin_behind():
+            if self._is_origin_behind(node_version):
                 place, version = self.origin.clone or self.origin.prefix, self.origin_wheel.identity.version
                 raise ConflictError(
                     f"{place} has version {version}, which is older than the installed one",
@@ -123,10 +123,10 @@ class Machine:
             self._switch(find_runner(self.cli, self.installation.launcher), current, previous)
             self.installation.point(PREVIOUS, None)
 
-    def _is_origin_behind(self) -> bool:
+    def _is_origin_behind(self, node_version: str = "") -> bool:
         """An upgrade from a wheel, a URL or another machine leaves the origin as it was."""
         current, offered = self.installation.copy(), self.origin_wheel.identity.version
-        return current is not None and release_of(offered) < release_of(current.identity.version)
+        return release_of(offered) < max(release_of(node_version), release_of(current.identity.version if current else ""))
 
     @contextmanager
     def _locked(self) -> Iterator[None]:

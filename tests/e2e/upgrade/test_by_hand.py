@@ -127,11 +127,8 @@ def test_a_version_that_fails_is_undone(machine: Machine, task_faults: IO[str], 
     assert set(task_faults.read().splitlines()) == ({"memory release: ZeroDivisionError"} if "task" in reason else set())
 
 
-unloaded = pytest.mark.xfail(strict=True, reason="node --check does not import formation.node.run, so only the restart fails")
-
-
 @deep
-@pytest.mark.parametrize("reason", [pytest.param(each, marks=[unloaded] * ("No module" in each)) for each in versions.REJECTED])
+@pytest.mark.parametrize("reason", versions.REJECTED)
 def test_a_version_that_cannot_work_never_runs_the_node(machine: Machine, reason: str) -> None:
     pid = machine.pid
     assert reason in machine.run("upgrade", machine.version(versions.REJECTED[reason]), fails=True)
