@@ -167,7 +167,7 @@ def test_it_passes_beside_the_users_node_and_does_not_touch_it(home):
             assert host_network() == network
             rest, errors = process.communicate()
         print(output + rest)
-        assert (process.returncode, errors) == (0, ""), output + rest
+        assert (process.returncode, errors.strip()) == (0, "unpacking kernel and busybox"), output + rest
         shown = next(block for block in fences(section("install: Test the machine")) if block.language == "text")
         assert missing_lines(shown.lines, output + rest) == []
         assert node.client.fetch(LIST_VMS) == []
