@@ -149,7 +149,7 @@ def nothing_grows(history: History) -> Iterator[str]:
     kept_mib = KEPT_BY_UNDO_MIB * sum(each.outcome == "undone" for each in happenings)
     kept_mib += KEPT_BY_UPGRADE_MIB * any(each.kind in UPGRADES for each in happenings)
     for resource, growth_max in GROWTH_MAX.items():
-        first, last = median_of(before, resource), median_of(after, resource)
+        first, last = median_of(before, resource), _lowest(after, resource)
         if last - first > growth_max + (kept_mib if resource == "disk_mib" else 0):
             yield f"{resource} has grown from {first} to {last} over the year"
     lives = defaultdict(list)
@@ -159,8 +159,7 @@ def nothing_grows(history: History) -> Iterator[str]:
         quarter = len(life) // 4
         if quarter and life[-1].at_s - life[0].at_s >= LIFE_S_MIN:
             for resource in ("memory_mib", "descriptors", "mounts"):
-                # What an event needs is given back, so the lowest figure of the last quarter counts.
-                first, last = median_of(life[:quarter], resource), min(each.usage[resource] for each in life[-quarter:])
+                first, last = median_of(life[:quarter], resource), _lowest(life[-quarter:], resource)
                 if last - first > GROWTH_MAX[resource]:
                     yield f"{resource} has grown from {first} to {last} in the process {process}"
 
@@ -196,6 +195,11 @@ def calm_samples(history: History) -> tuple[list[Sample], list[Sample]]:
 
 def median_of(samples: Sequence[Sample], resource: str) -> int:
     return statistics.median_low(each.usage[resource] for each in samples)
+
+
+def _lowest(samples: Sequence[Sample], resource: str) -> int:
+    """What a running backup or drill needs is given back, and is no growth."""
+    return min(each.usage[resource] for each in samples)
 
 
 def _is_in_window(write: Write, faults: Sequence[Happening]) -> bool:
