@@ -184,8 +184,9 @@ class Installation:
         """Record a switch."""
         self._write("last-upgrade.json", encode_file(record))
 
-    def write_launcher(self) -> None:
-        """Bring the launcher up to date."""
+    def make_current(self, copy: Copy) -> None:
+        """Have the launcher run this version. There is no launcher before there is a version."""
+        self.point(CURRENT, copy.path)
         self._write(LAUNCHER, Path(__file__).with_name("launcher").read_bytes(), mode=0o755)
 
     @contextmanager

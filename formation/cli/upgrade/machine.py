@@ -105,7 +105,7 @@ class Machine:
             self._note_origin()
             pid = plan.running_node(self.cli)
             if old == new and not (restarts_unchanged and pid and not new.runs(pid)):
-                self.installation.point(CURRENT, new.path)
+                self.installation.make_current(new)
                 if restarts_unchanged:
                     self.cli.out.remark("This machine already has that version.")
                 return False
@@ -146,7 +146,8 @@ class Machine:
                 if record.outcome != "done":
                     restore_units(record)
                 self.installation.note_upgrade(msgspec.structs.replace(record, units={}))
-            self.installation.write_launcher()
+            if current := self.installation.copy():
+                self.installation.make_current(current)
             # What an interrupted installation has left may take the space that this one needs.
             self.installation.prune()
             try:
@@ -225,7 +226,7 @@ class Machine:
 
     def _make_current(self, copy: Copy) -> None:
         """Whatever starts the node from now on finds this version."""
-        self.installation.point(CURRENT, copy.path)
+        self.installation.make_current(copy)
         if not plan.uses_launcher(Manager(os.geteuid()), self.installation.launcher):
             self._write_units((sys.executable, *MODULE_ARGUMENTS))
 

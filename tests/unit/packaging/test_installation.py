@@ -44,8 +44,7 @@ def installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Installatio
     monkeypatch.setenv(VARIABLE, str(tmp_path / "it's $mine"))
     made = Installation.of_user()
     with made.locked():
-        made.write_launcher()
-        made.point(CURRENT, add(made, "1.0.0").path)
+        made.make_current(add(made, "1.0.0"))
     return made
 
 
