@@ -17,7 +17,7 @@ from tests.macos import MODULES, ROOT
 CLIENT = ("apps", "cli", "client", "compose", "backup", "core", "pack/formfile", "pack/builder/context", "pack/oci/source")
 # Only a node, or a command of NODE_COMMANDS, runs these.
 NODE_ONLY = re.compile(
-    r"backup/ext4/confine|cli/(demo/|service/|upgrade/|node/(run|install|unused_|deferred_))"
+    r"backup/ext4/confine|cli/(demo/|service/|(selftest|upgrade)/(?!command)|node/(run|install|unused_|deferred_))"
     r"|core/linux/(heap|host_(addresses|clock)|interfaces|listen_host|mdns_socket|resolver|syscalls|user_namespaces)"
 )
 FILES = [

@@ -26,7 +26,7 @@ LABEL = re.compile(r'([a-z_]+)="((?:[^"\\]|\\.)*)"')
 # Prometheus requires base units, so no name may end with one of these.
 NOT_BASE_UNITS = ("_ms", "_milliseconds", "_minutes", "_kib", "_mib", "_kilobytes", "_percent", "_ns", "_s")
 # Most series are per peer-to-peer protocol, about 20 for each.
-SERIES_COUNT_MAX = 900
+SERIES_COUNT_MAX = 1000
 
 
 def parse(text: str) -> dict[str, dict[str, float]]:

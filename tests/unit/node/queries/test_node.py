@@ -39,6 +39,7 @@ async def test_the_status_of_a_healthy_cluster_has_no_warnings(tmp_path: Path, a
             "home_addresses",
             "sole_backups",
             "stranded_vms",
+            "trial_periods",
             "warnings",
         }
         assert (status["node"]["name"], status["node"]["id"]) == ("n0", nodes[0].key.node_id)
