@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import shutil
 import sys
 from collections.abc import Iterator
@@ -39,6 +40,8 @@ LOCK_FILE = "requirements.lock"
 # Other users run the node's workers, and the commands of its operators.
 UMASK = 0o022
 WRITE_HINT = "check the free space, and the directory's owner"
+# An interrupted installation leaves nothing but this name to tell its directory from one of the user's.
+_COPY_NAME = re.compile(r"[0-9][0-9a-z.+]*-[0-9a-f]{12}(-[0-9]+)?")
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
@@ -211,7 +214,8 @@ class Installation:
         linked = {(self.root / link).resolve() for link in (CURRENT, PREVIOUS, CANDIDATE)}
         commands = [_command_line(int(name)) for name in os.listdir("/proc") if name.isdecimal()]
         for path in self.versions.resolve().iterdir():
-            if path not in linked and not any(os.fsencode(f"{path}/") in command for command in commands):
+            is_ours = _COPY_NAME.fullmatch(path.name) or Copy.at(path)
+            if is_ours and path not in linked and not any(os.fsencode(f"{path}/") in command for command in commands):
                 with suppress(OSError):
                     (path / VERSION_FILE).unlink(missing_ok=True)
                     shutil.rmtree(path, ignore_errors=True)

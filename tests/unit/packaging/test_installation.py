@@ -77,6 +77,14 @@ def test_only_the_origin_hands_over(installation: Installation, tmp_path: Path) 
     assert installed_command(["node"]) is installation.copy() is None
 
 
+def test_pruning_deletes_only_copies(installation: Installation) -> None:
+    """The variable may name a directory that has `versions` for another purpose, as pyenv's does."""
+    for name in ("3.12.1", "drafts", "0.5.0-0123456789ab", "0.5.0-0123456789ab-1"):
+        (installation.versions / name).mkdir()
+    installation.prune()
+    assert sorted(path.name for path in installation.versions.iterdir()) == ["1.0.0", "3.12.1", "drafts"]
+
+
 def test_pruning_keeps_what_is_linked_or_in_use(installation: Installation) -> None:
     previous, used, _ = (add(installation, version) for version in ("0.3.0", "0.2.0", "0.1.0"))
     installation.point(PREVIOUS, previous.path)
