@@ -202,7 +202,7 @@ class Installation:
                 # Whoever can open the file can lock it, and so choose the candidate.
                 lock = open(os.open(self.root / "lock", os.O_RDWR | os.O_CREAT, 0o600), "rb")  # noqa: SIM115
             with lock:
-                if not _try_lock(lock.fileno(), fcntl.LOCK_EX):
+                if not try_lock(lock.fileno(), fcntl.LOCK_EX):
                     raise ConflictError("an upgrade of this machine is running", hint="formation upgrade --status shows it")
                 self.point(CANDIDATE, None)
                 yield
@@ -222,7 +222,7 @@ class Installation:
 
     def _is_checking(self) -> bool:
         with suppress(OSError), (self.root / "lock").open("rb") as lock:
-            return (self.root / CANDIDATE).exists() and not _try_lock(lock.fileno(), fcntl.LOCK_SH)
+            return (self.root / CANDIDATE).exists() and not try_lock(lock.fileno(), fcntl.LOCK_SH)
         return False
 
     def _write(self, name: str, data: bytes, *, mode: int = 0o644) -> None:
@@ -231,7 +231,8 @@ class Installation:
                 replace_durably(self.root / name, data, mode=mode)
 
 
-def _try_lock(fd: int, kind: int) -> bool:
+def try_lock(fd: int, kind: int) -> bool:
+    """Take a lock of flock(2) unless that would wait. Return whether it was taken."""
     try:
         fcntl.flock(fd, kind | fcntl.LOCK_NB)
     except BlockingIOError:

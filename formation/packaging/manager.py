@@ -15,7 +15,7 @@ from formation.core.errors import HostError
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.os_errors import host_errors
 from formation.packaging.location import installation_root
-from formation.packaging.units import MARK, MOUNTS_FILES, NODE_UNIT, PACKAGE_PREFIX, STOP_TIMEOUT_S, mounts_text
+from formation.packaging.units import MARK, MOUNTS_FILES, NODE_UNIT, PACKAGE_PREFIX, STOP_TIMEOUT_S, is_package, mounts_text
 
 SYSTEM_UNITS = Path("/etc/systemd/system")
 # A query takes milliseconds, and a reload seconds on a small machine.
@@ -119,8 +119,7 @@ def service_of(pid: int) -> tuple[Manager, str] | None:
 
 def mounts_files(data_dir: Path, manifest: Path) -> dict[str, str]:
     """Return the drop-ins for a node with these absolute paths."""
-    is_package = Path(sys.prefix) == PACKAGE_PREFIX
-    paths = (data_dir, manifest, PACKAGE_PREFIX if is_package else Path(installation_root()))
+    paths = (data_dir, manifest, PACKAGE_PREFIX if is_package() else Path(installation_root()))
     return dict.fromkeys(
         MOUNTS_FILES, mounts_text(Path(form(path)) for path in paths for form in (os.path.abspath, os.path.realpath))
     )

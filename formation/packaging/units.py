@@ -6,6 +6,7 @@ Sources: systemd.syntax(7) for quoting, systemd.unit(5) for specifiers, and "Com
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from string import Template
@@ -35,6 +36,11 @@ ExecStartPost=-/bin/chgrp formation /run/formation /run/formation/node.sock
 ExecStartPost=-/bin/chmod g+rx /run/formation
 ExecStartPost=-/bin/chmod 0660 /run/formation/node.sock
 """
+
+
+def is_package() -> bool:
+    """Whether this program is the Debian package's."""
+    return Path(sys.prefix) == PACKAGE_PREFIX
 
 
 def unit_texts(

@@ -25,6 +25,7 @@ from formation.cli.node.deferred_imports import deferred_imports
 from formation.cli.node.unused_modules import UNUSED_MODULES
 from formation.core.config import Value, config_path, load_settings, settings_to_toml
 from formation.core.errors import FormationError, HostError
+from formation.packaging.location import MODULE_ARGUMENTS
 
 if TYPE_CHECKING:
     from formation.cli.actions.identity import Identity
@@ -89,7 +90,7 @@ def run(flags: dict[str, Any], *, config: Path | None, print_config: bool) -> No
 
 def _upgrade_command(config: Path | None) -> tuple[str, ...]:
     options = ("--config", str(config.absolute())) if config else ()
-    return (sys.executable, "-P", "-m", "formation", "upgrade", "--local", "--yes", "--output", "json", *options)
+    return (sys.executable, *MODULE_ARGUMENTS, "upgrade", "--local", "--yes", "--output", "json", *options)
 
 
 def _prepare_service(identity: Identity, *, data_dir: Path, manifest: Path) -> None:

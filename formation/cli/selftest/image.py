@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import io
 import json
 import tarfile
@@ -14,6 +13,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 from formation.core.clock import NS_PER_S
+from formation.core.ids import digest_of
 from formation.core.linux.architecture import Architecture
 
 HTTP_PORT = 8000
@@ -48,7 +48,7 @@ class Registry:
             "architecture": self._architecture.name,
             "os": "linux",
             "config": {"Cmd": ["sh", "/start"], "Env": ["PATH=/bin"], "Healthcheck": _HEALTH},
-            "rootfs": {"type": "layers", "diff_ids": [_digest(layer) for layer in layers]},
+            "rootfs": {"type": "layers", "diff_ids": [digest_of(layer) for layer in layers]},
         }
         manifest = {
             "schemaVersion": 2,
@@ -57,7 +57,7 @@ class Registry:
             "layers": [self._add(layer, "layer.v1.tar") for layer in layers],
         }
         content = json.dumps(manifest).encode()
-        for name in (_digest(content), _TAG):
+        for name in (digest_of(content), _TAG):
             self._server.files[f"{_REPOSITORY}/manifests/{name}"] = content
 
     def close(self) -> None:
@@ -66,8 +66,8 @@ class Registry:
         self._server.server_close()
 
     def _add(self, content: bytes, kind: str) -> dict[str, object]:
-        self._server.files[f"{_REPOSITORY}/blobs/{_digest(content)}"] = content
-        return {"mediaType": f"{_TYPES}{kind}", "digest": _digest(content), "size": len(content)}
+        self._server.files[f"{_REPOSITORY}/blobs/{digest_of(content)}"] = content
+        return {"mediaType": f"{_TYPES}{kind}", "digest": digest_of(content), "size": len(content)}
 
 
 class _Server(ThreadingHTTPServer):
@@ -93,7 +93,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_response(HTTPStatus.OK)
             self.send_header("Content-Type", _MANIFEST_TYPE if "/manifests/" in self.path else "application/octet-stream")
             self.send_header("Content-Length", str(len(content)))
-            self.send_header("Docker-Content-Digest", _digest(content))
+            self.send_header("Docker-Content-Digest", digest_of(content))
             self.end_headers()
             if self.command == "GET":
                 self.wfile.write(content)
@@ -117,7 +117,3 @@ def _layer(files: Mapping[str, bytes], *, links: Mapping[str, str] | None = None
             member.type, member.linkname = tarfile.SYMTYPE, target
             archive.addfile(member)
     return buffer.getvalue()
-
-
-def _digest(content: bytes) -> str:
-    return f"sha256:{hashlib.sha256(content).hexdigest()}"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import socket
-import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -124,7 +123,7 @@ def _check_absolute(cli: Cli) -> None:
 
 
 def _check_package(cli: Cli) -> None:
-    if Path(sys.prefix) != units.PACKAGE_PREFIX:
+    if not units.is_package():
         raise ConflictError(
             "the Debian package is installed, and has its own service",
             hint="use it with /usr/bin/formation node install, or remove it first with apt remove formation",

@@ -58,6 +58,7 @@ def upgrade(
     """
     from formation.cli.upgrade import level, package
     from formation.cli.upgrade.machine import this_machine
+    from formation.packaging.units import is_package
 
     if undo + finish + status + (source is not None or tag is not None) > 1:
         raise UsageError("give only one of SOURCE, --undo, --finish and --status", hint="formation upgrade --help")
@@ -68,7 +69,7 @@ def upgrade(
     with this_machine(cli, timeout_s=timeout_s, is_sure=yes) as machine:
         if after_apt is not None:
             package.finish_installation(machine.cli, after_apt, timeout_s=timeout_s)
-        elif package.is_package() and not status:
+        elif is_package() and not status:
             raise package.use_apt(is_undo=undo)
         elif not status:
             _change(cli, machine, source, tag, is_undo=undo, is_local=local)

@@ -81,6 +81,13 @@ def observe(cli: Cli) -> Health:
     )
 
 
+def baseline(cli: Cli) -> Health:
+    """Like `observe`, for a node that may be down before its upgrade."""
+    with suppress(FormationError):
+        return observe(cli)
+    return Health()
+
+
 def regressions(before: Health, after: Health) -> list[str]:
     """Return what no longer works. A VM that has been stopped or deleted since, or that runs elsewhere, does not count."""
     found = ["the node has no quorum, or has not caught up"] if before.has_quorum and not after.has_quorum else []

@@ -19,7 +19,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.service import plan
 from formation.cli.service.closing_ports import warn_of_restart
 from formation.cli.service.runner import Runner, find_runner, own_socket
-from formation.cli.upgrade.health import Health, observe
+from formation.cli.upgrade.health import Health, baseline
 from formation.cli.upgrade.level import check_way_back
 from formation.cli.upgrade.switch import Switch, restore_units
 from formation.core.errors import ConflictError, DeniedError, FormationError, InterruptedByUserError, NotFoundError, UsageError
@@ -99,7 +99,7 @@ class Machine:
           restarts_unchanged: also restart a node that has this version, but does not run from its copy.
         """
         with self._locked():
-            runner, before = find_runner(self.cli, self.installation.launcher), self._health()
+            runner, before = find_runner(self.cli, self.installation.launcher), baseline(self.cli)
             new = self._copy_of(wheel)
             old = self._running_copy(new, before) if runner else self.installation.copy()
             self._note_origin()
@@ -154,11 +154,6 @@ class Machine:
                 yield
             finally:
                 self.installation.prune()
-
-    def _health(self) -> Health:
-        with suppress(FormationError):
-            return observe(self.cli)
-        return Health()
 
     def _copy_of(self, wheel: Wheel) -> Copy:
         if (current := self.installation.copy()) is None or current.identity != wheel.identity:
@@ -219,7 +214,7 @@ class Machine:
             runner=runner,
             old=old,
             new=new,
-            before=self._health(),
+            before=baseline(self.cli),
             timeout_s=self.timeout_s,
             write_units=lambda copy: self._write_units(copy.command) if copy.can_upgrade else None,
         ).run()

@@ -4,27 +4,19 @@ from __future__ import annotations
 
 import os
 import sys
-from contextlib import suppress
-from pathlib import Path
 
 from formation import __version__
 from formation.cli.framework.context import Cli
 from formation.cli.service.closing_ports import warn_of_restart
 from formation.cli.service.runner import ServiceRunner
-from formation.cli.upgrade.health import STABLE_S, Health, observe, watch
+from formation.cli.upgrade.health import STABLE_S, baseline, watch
 from formation.cli.upgrade.level import check_way_back
 from formation.cli.upgrade.machine import check_version
 from formation.core.errors import ConflictError, FormationError, HostError
 from formation.core.linux.architecture import NATIVE
 from formation.packaging.location import MODULE_ARGUMENTS
 from formation.packaging.manager import Manager
-from formation.packaging.units import PACKAGE_PREFIX
 from formation.releases import release_of
-
-
-def is_package() -> bool:
-    """Whether this program is the Debian package's."""
-    return Path(sys.prefix) == PACKAGE_PREFIX
 
 
 def use_apt(*, is_undo: bool) -> ConflictError:
@@ -36,9 +28,7 @@ def use_apt(*, is_undo: bool) -> ConflictError:
 def finish_installation(cli: Cli, old_version: str, *, timeout_s: float) -> None:
     """Restart the node with the files that apt has just unpacked. Raises HostError, which makes apt report a failure."""
     hint = f"to go back: {_downgrade(old_version)}"
-    before, runner = Health(), ServiceRunner(Manager(os.geteuid()))
-    with suppress(FormationError):
-        before = observe(cli)
+    before, runner = baseline(cli), ServiceRunner(Manager(os.geteuid()))
     try:
         if release_of(__version__) < release_of(old_version):
             check_way_back(cli, __version__)

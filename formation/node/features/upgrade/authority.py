@@ -20,11 +20,10 @@ from formation.core.crypto.ownership import OWNERSHIP_FILE_NAME, Ownership
 from formation.core.errors import DecodeError, DeniedError, UsageError
 from formation.core.files.formats import read_file
 from formation.core.ids import account_id_of
+from formation.node.features.upgrade.runner import THERE_HINT
 from formation.node.http.route import CLIENT_VERSION_HINT
 from formation.node.proxy.permit import verify_permit
 from formation.node.queries.local import LocalNode
-
-_THERE_HINT = "run formation upgrade --local on that machine"
 
 
 class Read(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -55,9 +54,9 @@ def authorise(local: LocalNode, raw: bytes, *, challenge: str) -> Read | Undo | 
     if intent.verb not in _BODIES or intent.object_id != local.node_id:
         raise DeniedError("the permit was signed for a different operation", hint=CLIENT_VERSION_HINT)
     if local.settings.upgraders == frozenset():
-        raise DeniedError(f"{name} accepts no upgrades from other machines", hint=_THERE_HINT)
+        raise DeniedError(f"{name} accepts no upgrades from other machines", hint=THERE_HINT)
     if account_id_of(intent.key) not in (local.settings.upgraders or _first_owner(local)):
-        raise DeniedError(f"your key may not install code on {name}", hint=_THERE_HINT)
+        raise DeniedError(f"your key may not install code on {name}", hint=THERE_HINT)
     try:
         wanted = decode(intent.body, _BODIES[intent.verb])
     except DecodeError as exc:

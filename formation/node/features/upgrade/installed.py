@@ -12,10 +12,9 @@ from typing import Literal
 from formation import __version__
 from formation.api.upgrade import InstalledVersion
 from formation.core.clock import NS_PER_MS
-from formation.core.files.formats import UnreadableFileError
 from formation.packaging.installation import PREVIOUS, Copy, Installation
 from formation.packaging.manager import has_systemd
-from formation.packaging.units import PACKAGE_PREFIX
+from formation.packaging.units import is_package
 
 # Docker and podman create these.
 _CONTAINER_MARKS = ("/.dockerenv", "/run/.containerenv")
@@ -37,18 +36,16 @@ def read_installed() -> Installed:
     installation, running = Installation.of_process(), Copy.at(Path(sys.prefix))
     if installation is None or running is None:
         return Installed(current=InstalledVersion(version=__version__, digest=""), managed_by=_manager())
-    previous, switched_ms, is_switching = installation.copy(PREVIOUS), 0, False
+    previous, record, switched_ms = installation.copy(PREVIOUS), installation.last_upgrade(), 0
     with suppress(OSError):
         # Only a switch that has succeeded replaces this link.
         switched_ms = (installation.root / PREVIOUS).lstat().st_mtime_ns // NS_PER_MS
-    with suppress(UnreadableFileError):
-        is_switching = (record := installation.last_upgrade()) is not None and record.outcome == "checking"
     return Installed(
         current=_shown(running),
         previous=_shown(previous) if previous and previous != running else None,
         switched_ms=switched_ms,
         managed_by=_manager(),
-        is_switching=is_switching,
+        is_switching=record is not None and record.outcome == "checking",
     )
 
 
@@ -57,6 +54,6 @@ def _shown(copy: Copy) -> InstalledVersion:
 
 
 def _manager() -> Literal["formation", "apt", "container"]:
-    if Path(sys.prefix) != PACKAGE_PREFIX:
+    if not is_package():
         return "container" if os.getpid() == 1 else "formation"
     return "container" if not has_systemd() and any(map(os.path.exists, _CONTAINER_MARKS)) else "apt"

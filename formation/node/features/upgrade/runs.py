@@ -20,6 +20,7 @@ from formation.core.errors import ConflictError, DeniedError, HostError, UsageEr
 from formation.core.files.atomic_write import disk_errors
 from formation.core.files.formats import DamagedFileError, read_file
 from formation.node.features.upgrade import runner
+from formation.packaging.installation import try_lock
 from formation.packaging.manager import run, service_of
 
 DIRECTORY_NAME = "remote-upgrade"
@@ -113,17 +114,9 @@ class Runs:
         with disk_errors(self._directory):
             descriptor = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            yield descriptor if _try_lock(descriptor) else None
+            yield descriptor if try_lock(descriptor, fcntl.LOCK_EX) else None
         finally:
             os.close(descriptor)
-
-
-def _try_lock(descriptor: int) -> bool:
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 def _open_private(path: str, flags: int) -> int:

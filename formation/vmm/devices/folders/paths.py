@@ -15,7 +15,6 @@ from contextlib import suppress
 from pathlib import Path
 
 import formation
-from formation.core.files.formats import UnreadableFileError
 from formation.core.files.mounts import Mount, mount_of, read_mounts, unescaped_path
 from formation.core.linux.syscalls import OwnedFd
 from formation.packaging.installation import Installation
@@ -68,9 +67,8 @@ def _program_paths() -> list[Path]:
     paths = [Path(sys.prefix), Path(formation.__file__).parent]
     if installation := Installation.of_process():
         paths.append(installation.root)
-        with suppress(UnreadableFileError):
-            if origin := installation.origin():
-                paths += [Path(origin.prefix), *([Path(origin.clone, "formation")] if origin.clone else [])]
+        if origin := installation.origin():
+            paths += [Path(origin.prefix), *([Path(origin.clone, "formation")] if origin.clone else [])]
     return paths
 
 
