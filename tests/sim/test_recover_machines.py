@@ -227,6 +227,34 @@ def test_the_end_of_a_lost_machines_backups_is_not_silent(tmp_path, voter_count)
     play(story, voter_count=voter_count, node_count=max(2, voter_count))
 
 
+@pytest.mark.parametrize("newer", ["backup", pytest.param("copy", marks=deep)])
+def test_an_app_continues_from_its_copy_or_its_backup_whichever_is_newer(tmp_path, newer):
+    async def write(world):
+        world.quiet.clear()
+        await more_rows(world)
+        world.quiet.add("db")
+        await trio.sleep(5)
+
+    async def story(world, command, do):
+        await do(lambda cloud: (cloud.backups.targets.add("usb", str(tmp_path), every_s=86400), cloud.apps.backup(APP)))
+        if newer == "backup":
+            await lose(world, 1)
+        await write(world)
+        await trio.sleep(700)
+        if newer == "backup":
+            await do(lambda cloud: cloud.apps.backup(APP))
+        rows = rows_of(world)
+        await lose(world, 0)
+        if newer == "backup":
+            await world.boot_machines(1)
+            await eventually(lambda: 1 in world.running)
+        assert "usb of n0 may have newer backups" in (await command("recover", at=1))[2]
+        status, messages = await take_over(world, command, f"recover --from {tmp_path} --yes")
+        assert (status, rows_of(world), "newer than its copy" in messages) == (0, rows, newer == "backup"), messages
+
+    play(story, voter_count=1, node_count=2)
+
+
 async def configure_role(world, index):
     """Simulated nodes have no configuration file, and run no task that uses the machine."""
     node = world[index]

@@ -1,7 +1,7 @@
 """Plans and carries out the return of a home from the backups at one target.
 
 Rules:
-1. An app that has its data in this cluster keeps that, whatever the backup has.
+1. An app that has its data in this cluster keeps that, unless that is only a copy, and its lost machine has a newer backup.
 2. Nothing is done that was not shown. If a later plan of an app has another question, that app is left to its owner.
 3. A failure does not hold up the rest. What is not back stays among the account's entries of `core.model.recovery`.
 4. A later recovery of the same machine takes up only those entries. Its owner may have removed anything else on purpose.
@@ -9,6 +9,7 @@ Rules:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -91,12 +92,20 @@ class HomeRecovery:
     """One command. Making it changes nothing, and `apps`, `settings` and `notes` are then its plan."""
 
     def __init__(
-        self, account: Account, home: SavedHome, *, lost_apps: Collection[str] = (), timeout_s: float | None, is_attended: bool
+        self,
+        account: Account,
+        home: SavedHome,
+        *,
+        lost_apps: Collection[str] = (),
+        stranded_apps: Collection[str] = (),
+        timeout_s: float | None,
+        is_attended: bool,
     ) -> None:
         """Plan it.
 
         Args:
           lost_apps: they are deployed here, but cannot continue as they are. Rule 1 applies to them too.
+          stranded_apps: all that have a part on a lost machine.
           is_attended: a person confirms the plan. Otherwise an app stays down if the choice of its backup is a guess.
         """
         self._lost_apps, self._is_attended = lost_apps, is_attended
@@ -107,6 +116,7 @@ class HomeRecovery:
         self._pending = set(filter(part_of, keys))
         self._has_begun = begun_key(self._home.writer) in keys
         self._recorded = {app.name: app for app in list_apps(account.api, account.account_id)}
+        self._outdated = {name for name in stranded_apps if self._has_only_older_copies(name)}
         planned = {name: self._plan_app(found) for name, found in self._home.apps.items() if self._lacks_app(name)}
         self.apps = {name: planned[name] for name in in_working_order({name: _outline(app) for name, app in planned.items()})}
         self.unreadable = {name: error for name, error in self._home.unreadable.items() if self._lacks_app(name)}
@@ -117,6 +127,8 @@ class HomeRecovery:
         return not self._has_begun or pending_key(part, name) in self._pending
 
     def _lacks_app(self, name: str) -> bool:
+        if name in self._outdated:
+            return True
         if name in self._lost_apps:
             return not self._has_data_here(name)
         if (app := self._recorded.get(name)) is None:
@@ -129,12 +141,30 @@ class HomeRecovery:
 
     def _has_data_here(self, name: str) -> bool:
         """Whether a reachable machine has one of an app's volumes, or a point of one."""
+        return bool(self._data_times_ms(name))
+
+    def _has_only_older_copies(self, name: str) -> bool:
+        """Whether the backup has a later state of an app's volumes, and no earlier one. A machine that was off lacks copies."""
+        found = self._home.apps.get(name)
+        if found is None or found.writer not in self._home.member_writers:
+            return False
+        saved_ms = {volume.name: volume.taken_ms for volume in found.backup.volumes}
+        leads_ms = [saved_ms.get(volume, 0) - time_ms for volume, time_ms in self._data_times_ms(name).items()]
+        return any(leads_ms) and min(leads_ms) >= 0
+
+    def _data_times_ms(self, name: str) -> dict[str, float]:
+        """Return the time of each volume's newest reachable state. That of a volume on a live machine is infinite."""
         session = self._session(name)
         observed = session.observe()
         live = session.live_node_ids()
         points = ClusterPoints(session, observed, self._key)
-        names = volumes_of(observed.released_services) & observed.volumes.keys()
-        return any(observed.volumes[each].node_id in live or points.sizes_bytes(each) for each in names)
+        times_ms: dict[str, float] = {}
+        for volume in volumes_of(observed.released_services) & observed.volumes.keys():
+            if observed.volumes[volume].node_id in live:
+                times_ms[volume] = math.inf
+            elif sizes_bytes := points.sizes_bytes(volume):
+                times_ms[volume] = max(sizes_bytes)
+        return times_ms
 
     def _plan_app(self, found: Found) -> PlannedApp:
         app = PlannedApp(found=found)
@@ -183,7 +213,8 @@ class HomeRecovery:
         """Yield the lines of the plan."""
         for name, app in self.apps.items():
             age = format_duration(max(0, now_ms() - app.found.backup.taken_ms) / 1000)
-            yield f"{name} comes from its backup of {age} ago: {app.found.contents}"
+            reason = ", which is newer than its copy" if name in self._outdated else ""
+            yield f"{name} comes from its backup of {age} ago{reason}: {app.found.contents}"
             yield from (f"  {line}" for line in app.describe())
         yield from (describe_setting(each) for each in self.settings if each.name not in self.apps or each.details)
 

@@ -13,7 +13,8 @@ from formation.apps.engine.origins import origins_of_volumes
 from formation.apps.engine.progress import Reporter
 from formation.apps.recovery.outcome import Shortfall
 from formation.apps.recovery.stranded_apps import AppRecovery, origin_text
-from formation.client.intents import Account
+from formation.client.backups.targets import Targets
+from formation.client.intents import Account, now_ms
 from formation.client.polling import poll
 from formation.client.stranded import Stranded
 from formation.client.successor import admission_text, effect_of, node_names, wait_for_restart
@@ -24,6 +25,8 @@ RESTART_TIMEOUT_S = 300.0
 START_TIMEOUT_S = 600.0
 NOTICE_TIMEOUT_S = 90.0
 NOTICE_POLL_S = 1.0
+# A backup could save little more than such a copy.
+RECENT_COPY_MS = 600_000
 
 
 class LostMachines:
@@ -77,6 +80,14 @@ class LostMachines:
     def consequences(self) -> list[str]:
         """Return what the owner must confirm about host folders and permissions."""
         return self._recovery.consequences()
+
+    def unread_targets(self) -> Iterator[str]:
+        """Name the lost machines' targets, if those may have much more than the copies."""
+        if any(0 < item.taken_ms < now_ms() - RECENT_COPY_MS for item in self.items):
+            for row in Targets(self._api, lambda: self._account.signer).list():
+                if not row["is_node_up"]:
+                    text = f"the target {row['name']} of {row['node']} may have newer backups than these copies"
+                    yield f"{text}; to use whichever is newer, run formation recover --from LOCATION instead"
 
     def describe(self, *, skipped: Collection[str]) -> Iterator[str]:
         """Say what is lost, and what becomes of it."""

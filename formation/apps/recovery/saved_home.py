@@ -38,6 +38,8 @@ class SavedHome:
     targets: tuple[SavedTarget, ...] = ()
     writer: str = ""
     """The id of the machine that has written the newest record."""
+    member_writers: frozenset[str] = frozenset()
+    """The ids under which this cluster's members write, whether they are live or not."""
 
     def parts(self) -> Iterator[tuple[Part, str]]:
         """Yield all that a recovery from here may bring back."""
@@ -62,8 +64,9 @@ def read_saved_home(account: Account, source: Source, key: KeyPair) -> SavedHome
     if not records:
         hint = "give the location that formation backup target add has printed; a disk must be mounted"
         raise NotFoundError(f"there are no backups at {source_text(source)}", hint=hint)
-    live = [row["node_id"] for row in account.api.fetch(LIST_NODES) if row["live"]]
-    own_writers = {WriterKey.derive(each, node_id).writer for node_id in live for each in (key, account.signer.key)}
+    keys, nodes = (key, account.signer.key), account.api.fetch(LIST_NODES)
+    members = {WriterKey.derive(each, node["node_id"]).writer: node for node in nodes for each in keys}
+    own_writers = {writer for writer, node in members.items() if node["live"]}
     by_app: defaultdict[str, list[Stored]] = defaultdict(list)
     for stored in sorted(records, key=lambda each: each.name.taken_ms, reverse=True):
         if stored.name.writer not in own_writers:
@@ -92,6 +95,7 @@ def read_saved_home(account: Account, source: Source, key: KeyPair) -> SavedHome
         settings=settings,
         targets=last.backup.targets if last else (),
         writer=last.writer if last else "",
+        member_writers=frozenset(members),
     )
 
 

@@ -43,7 +43,14 @@ class Recovery:
         self._lost = lost = LostMachines(account, saved.apps if saved else {}, may_grant_access=may_grant_access)
         home = None
         if saved is not None:
-            home = HomeRecovery(account, saved, lost_apps=lost.uncopied_apps, timeout_s=timeout_s, is_attended=is_attended)
+            home = HomeRecovery(
+                account,
+                saved,
+                lost_apps=lost.uncopied_apps,
+                stranded_apps={item.app for item in lost.items},
+                timeout_s=timeout_s,
+                is_attended=is_attended,
+            )
         self._home = home
         self._from_target = set(home.apps if home else ())
         has_saved_role = home is not None and any(each.part is Part.INGRESS for each in home.settings)
@@ -76,7 +83,7 @@ class Recovery:
     def warnings(self) -> list[str]:
         """What its owner should know before the answer."""
         unreadable = self._home.unreadable.items() if self._home else ()
-        notes = self._home.notes if self._home else ()
+        notes = self._home.notes if self._home else self._lost.unread_targets()
         failures = (f"{name} cannot come back: {error.message}" for name, error in unreadable)
         return [*self._lost.warnings, *notes, *failures, *(self._projects.warnings if self._projects else ())]
 
