@@ -177,8 +177,10 @@ class Trouble(TypedDict):
     """That app's account."""
     node_id: NotRequired[str]
     """The machine that is offline, in a problem of the kind `node`."""
+    cause_id: NotRequired[str]
+    """Identifies a problem that can cause others: an offline machine, by its `node_id`, or a target that cannot be used."""
     part_of: NotRequired[str]
-    """The `node_id` of the problem that causes this one and sums it up. People are shown only that problem."""
+    """The `cause_id` of the problem that causes this one and sums it up. People are shown only that problem."""
 
 
 def for_people(warnings: Iterable[Trouble]) -> list[Trouble]:

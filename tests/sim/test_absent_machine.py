@@ -1,4 +1,4 @@
-"""What an owner is told, and what goes on, while one of two machines is away."""
+"""What an owner is told, and what goes on, while one of two machines, or a backup target, is away."""
 
 import json
 import re
@@ -125,6 +125,40 @@ def test_backups_go_on_without_a_quorum_and_restore_on_a_new_machine(tmp_path, i
 
     play(old, node_count=2, is_deployed=False)
     play(new, seed=2, is_deployed=False)
+
+
+def test_an_unplugged_target_is_one_problem_although_its_apps_are_due_at_different_times(tmp_path):
+    async def story(world, user, do):
+        disk, drawer, other = tmp_path / "usb", tmp_path / "drawer", tmp_path / "other"
+        await deploy(world, user, do)
+        await do(lambda cloud: cloud.backups.targets.add("usb", str(disk), every_s=600))
+        world.quiet.add("db")
+        await trio.sleep(300)
+        other.mkdir()
+        (other / "compose.yaml").write_text(
+            json.dumps({"services": {"web": {"image": DB["image"], "environment": DB["environment"] | {"SERVICE": "web"}}}})
+        )
+        await do(lambda cloud: cloud.apps.up(other, environ={}, yes=True))
+        messages = await subscribe(world, 0)
+        await trio.sleep(60)
+        disk.rename(drawer)
+        await trio.sleep(1500)
+        (text,) = shown(world, 0)
+        assert re.fullmatch(rf"the target usb cannot be used \(there is no .* ago\), so other and {APP} get no backups", text)
+        await world.kill(0)
+        await world.boot_machines(0)
+        await trio.sleep(10)
+        later = await subscribe(world, 0)
+        await trio.sleep(300)
+        assert (len(messages), "mount its disk" in messages[0], later) == (1, True, [])
+        drawer.rename(disk)
+        await trio.sleep(900)
+        assert (shown(world, 0), [each.partition(" (")[0] for each in later]) == (
+            [],
+            ["Ended: n0: the target usb cannot be used"],
+        )
+
+    play(story, is_deployed=False)
 
 
 @deep

@@ -1,4 +1,4 @@
-"""What the absence of a machine means for its owner, in the owner's words. Pure."""
+"""What the absence of a machine or a backup target means for its owner, in the owner's words. Pure."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ class Effect(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Consequence:
-    """Ties a problem to the machines whose absence would explain it."""
+    """Ties a problem to the machines and targets whose absence would explain it."""
 
-    node_ids: frozenset[str]
+    cause_ids: frozenset[str]
     effect: Effect
     name: str = ""
     """The app or VM that it concerns, as its owner calls it."""

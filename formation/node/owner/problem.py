@@ -4,8 +4,8 @@ A source returns what is wrong now. The list turns those samples into episodes: 
 its delay, even with short gaps, and *ends* after a quiet period. That period grows each time that the problem returns, so a
 flapping problem becomes one long episode. Times are from a steady clock.
 
-A machine that is away causes many problems, but its owner needs one. Each of the others names the machines that would
-explain it, and `explained` makes it a part of that machine's problem. Scripts and the log still get every kind.
+A machine or a backup target that is away causes many problems, but its owner needs one. Each of the others names the *causes*
+that would explain it, and `explained` makes it a part of such a cause. Scripts and the log still get every kind.
 """
 
 from __future__ import annotations
@@ -50,9 +50,11 @@ class Problem:
     """It has happened once, so its end is not reported."""
     is_past: bool = False
     """It is no longer shown or reported, but is remembered so that it cannot be reported again."""
+    is_cause: bool = False
+    """Consequences name it by its subject."""
     consequence: Consequence | None = None
     part_of: str = ""
-    """The id of the absent node whose problem covers this one. `explained` sets it."""
+    """The subject of the cause that covers this problem. `explained` sets it."""
     unavailable: tuple[str, ...] = ()
     """The apps and VMs that the text names as unavailable. The owner is told again if there is a new one."""
 
@@ -67,24 +69,24 @@ Source = Callable[[], Iterable[Problem]]
 
 
 def explained(problems: Sequence[Problem]) -> list[Problem]:
-    """Return the problems in their order, with each absent machine's consequences marked, and summed up in its text."""
-    consequences: dict[str, list[Consequence]] = {one.subject: [] for one in problems if one.kind == MACHINE and one.subject}
+    """Return the problems in their order, with each cause's consequences marked, and summed up in its text."""
+    consequences: dict[str, list[Consequence]] = {one.subject: [] for one in problems if one.is_cause}
     marked = []
     for problem in problems:
         consequence = problem.consequence
-        causes = sorted(consequence.node_ids & consequences.keys()) if consequence else []
-        for node_id in causes:
+        causes = sorted(consequence.cause_ids & consequences.keys()) if consequence else []
+        for cause_id in causes:
             assert consequence is not None
-            consequences[node_id].append(consequence)
+            consequences[cause_id].append(consequence)
         marked.append(replace(problem, part_of=causes[0]) if causes else problem)
-    return [_summed_up(one, consequences.get(one.subject, [])) if one.kind == MACHINE else one for one in marked]
+    return [_summed_up(one, consequences[one.subject]) if one.is_cause else one for one in marked]
 
 
-def _summed_up(machine: Problem, consequences: Sequence[Consequence]) -> Problem:
+def _summed_up(cause: Problem, consequences: Sequence[Consequence]) -> Problem:
     if not consequences:
-        return machine
-    text = f"{machine.text}, so {'; '.join(describe_effects(consequences))}"
-    return replace(machine, text=text, unavailable=unavailable_names(consequences))
+        return cause
+    text = f"{cause.text}, so {'; '.join(describe_effects(consequences))}"
+    return replace(cause, text=text, unavailable=unavailable_names(consequences))
 
 
 @dataclass(slots=True)
@@ -96,11 +98,11 @@ class _Episode:
     has_begun: bool = False
     quiet_s: float = QUIET_S_MIN
     explained_s: float = -math.inf
-    """When it was last a part of a machine's problem."""
+    """When it was last a part of a cause."""
 
     @property
     def needs_own_message(self) -> bool:
-        """What a machine's absence has caused gets its delay again after that machine's return. An event is always news."""
+        """What an absence has caused gets its delay again after the return. An event is always news."""
         return self.problem.is_event or self.seen_s - self.explained_s > max(self.problem.delay_s, DELAY_S)
 
 

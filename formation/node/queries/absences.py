@@ -26,17 +26,19 @@ def missing_voters(local: LocalNode) -> frozenset[str]:
 
 def with_quorum_cause(local: LocalNode, problem: Problem) -> Problem:
     """Mark a problem that is to be expected while nothing can be changed."""
-    return replace(problem, consequence=Consequence(node_ids=missing_voters(local), effect=Effect.NO_CHANGE))
+    return replace(problem, consequence=Consequence(cause_ids=missing_voters(local), effect=Effect.NO_CHANGE))
 
 
 def with_backup_cause(local: LocalNode, problem: Problem) -> Problem:
-    """Mark the problem of an app's failed or late backup, which needs the nodes of all of its VMs, and their leases."""
+    """Mark the problem of an app's failed or late backup, which also needs the nodes of all of its VMs, and their leases."""
     view = local.state.view
     members = [vm for vm in view.vms() if (vm.owner, vm.spec.app_name) == (problem.account, problem.app)]
-    node_ids = frozenset(home_of(view, vm) for vm in members)
+    cause_ids = frozenset(home_of(view, vm) for vm in members)
     if NO_QUORUM in problem.text:
-        node_ids |= missing_voters(local)
-    return replace(problem, consequence=Consequence(node_ids=node_ids, effect=Effect.NO_BACKUP, name=problem.app))
+        cause_ids |= missing_voters(local)
+    if problem.consequence is not None:
+        cause_ids |= problem.consequence.cause_ids
+    return replace(problem, consequence=Consequence(cause_ids=cause_ids, effect=Effect.NO_BACKUP, name=problem.app))
 
 
 def with_vm_cause(local: LocalNode, problem: Problem, vm: VmRecord, phase: VmPhase, reason: str) -> Problem:
@@ -44,7 +46,7 @@ def with_vm_cause(local: LocalNode, problem: Problem, vm: VmRecord, phase: VmPha
 
     def caused(effect: Effect, node_ids: frozenset[str]) -> Problem:
         name = vm.spec.app_name or own_name(vm.spec.name)
-        return replace(problem, consequence=Consequence(node_ids=node_ids, effect=effect, name=name))
+        return replace(problem, consequence=Consequence(cause_ids=node_ids, effect=effect, name=name))
 
     is_about_copies = problem.kind == "copy" or (problem.kind == "standby" and not problem.is_event)
     if problem.kind == "service" or is_about_copies:

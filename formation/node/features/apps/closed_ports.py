@@ -94,7 +94,7 @@ class ClosedPorts:
                 account=owner,
                 app=app,
                 is_shared=True,
-                consequence=Consequence(node_ids=node_ids, effect=Effect.CLOSED_PORT, name=app),
+                consequence=Consequence(cause_ids=node_ids, effect=Effect.CLOSED_PORT, name=app),
             )
 
     async def _find(self) -> dict[AppPort, Closure]:

@@ -144,7 +144,7 @@ class OwnedHome:
             delay_s=PROBLEM_DELAY_S,
             is_shared=True,
             is_expected=True,
-            consequence=Consequence(node_ids=absent, effect=Effect.NO_ADDRESS, name=address),
+            consequence=Consequence(cause_ids=absent, effect=Effect.NO_ADDRESS, name=address),
         )
 
     def closed_port_problem(self) -> Problem | None:

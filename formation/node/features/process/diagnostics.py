@@ -145,6 +145,8 @@ def _trouble(problem: Problem) -> Trouble:
         trouble["app"], trouble["owner"] = problem.app, problem.account
     if problem.kind == MACHINE and problem.subject:
         trouble["node_id"] = problem.subject
+    if problem.is_cause:
+        trouble["cause_id"] = problem.subject
     if problem.part_of:
         trouble["part_of"] = problem.part_of
     return trouble

@@ -109,7 +109,7 @@ def _nodes(local: LocalNode, owners: OwnerSettings) -> Iterator[Problem]:
         if local.liveness.silent_s(NodeId(node_id)) > UNKNOWN_AFTER_S if voter is None else not voter.is_online:
             text = f"the machine {local.node_name(node_id)} is offline"
             hint = f"unless you can bring it back online, run {RECOVER_COMMAND}"
-            yield Problem(kind=MACHINE, subject=node_id, text=text, hint=hint, is_shared=True)
+            yield Problem(kind=MACHINE, subject=node_id, text=text, hint=hint, is_shared=True, is_cause=True)
 
 
 def _advice(local: LocalNode) -> Iterator[Trouble]:

@@ -21,7 +21,7 @@ _TOPICS = {
     "upgrade": r"the switch of \S+ to Formation (.+?) (?:was interrupted|has failed its check)",
     "inconclusive": r"the restore drill of (\S+) from usb was inconclusive",
     "late drill": r"the restore drill of (\S+) from usb has not run",
-    "backup": r"the backup of (\S+) to usb (?:failed|is late)",
+    "backup": r"(?:the backup of (\S+) to usb (?:failed|is late)|the target (usb) cannot be used)",
     "backup warning": r"the last backup of (\S+) to usb has a warning",
     "target": r"the target (\S+) gets no backups, because its node has left",
     "disk": r"the disk is (full|filling)",

@@ -4,11 +4,11 @@ from formation.node.features.notifications.notices import Reporter
 from formation.node.owner.effects import NAMED_COUNT_MAX, Consequence, Effect
 from formation.node.owner.problem import DELAY_S, MACHINE, Problem, Problems, explained
 
-ATTIC = Problem(kind=MACHINE, subject="attic", text="attic is offline", hint="", is_shared=True)
+ATTIC = Problem(kind=MACHINE, subject="attic", text="attic is offline", hint="", is_shared=True, is_cause=True)
 
 
 def caused(name, effect=Effect.UNAVAILABLE, by="attic"):
-    consequence = Consequence(node_ids=frozenset([by]), effect=effect, name=name)
+    consequence = Consequence(cause_ids=frozenset([by]), effect=effect, name=name)
     return Problem(kind=effect.name, subject=name, text=name, hint="", consequence=consequence)
 
 

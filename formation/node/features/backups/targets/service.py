@@ -37,7 +37,13 @@ from formation.node.features.backups.targets.saved_settings import saved_target
 from formation.node.features.backups.targets.settings import StoredTarget, is_due, target_id
 from formation.node.features.backups.targets.sources import Sources
 from formation.node.features.backups.targets.transfers import Transfers
-from formation.node.features.backups.targets.upkeep.findings import ADD_AGAIN, backup_problems, target_notes, target_problems
+from formation.node.features.backups.targets.upkeep.findings import (
+    ADD_AGAIN,
+    access_problems,
+    backup_problems,
+    target_notes,
+    target_problems,
+)
 from formation.node.features.backups.targets.upkeep.inspection import check_target
 from formation.node.features.backups.targets.upkeep.repair import Repairs
 from formation.node.features.backups.targets.upkeep.routine import is_sweep_due, sweep
@@ -146,7 +152,8 @@ class BackupTargets:
             old = self._check_addition(account, name, location, marker=marker)
             entry = old or Entry(StoredTarget(**settings, account=account, name=name, marker=marker), self._folder)
             async with entry.seized():
-                target = replace(entry.target, **settings, may_delete=may_delete, seen_ms=self._local.now_ms(), is_absent=False)
+                target = replace(entry.target, **settings, may_delete=may_delete)
+                target = replace(target, seen_ms=self._local.now_ms(), is_absent=False, access_error="")
                 if (marker, request.key) != (target.disk, entry.target.key):
                     target = replace(target, apps={}, health={})
                 apps = {app: replace(result, tried_ms=0, is_too_large=False) for app, result in target.apps.items()}
@@ -330,10 +337,16 @@ class BackupTargets:
                 yield Problem(kind="backup", subject=target.id, text=text, hint=hint, account=target.account)
             yield from target_problems(target, self._local.now_ms())
         for account in sorted({entry.target.account for entry in self._entries.values()}):
-            for app in self.apps_of(account):
-                for problem in backup_problems(self._targets_of(account), app, self._local.now_ms()):
-                    text = self._local.text_about_app(account, app.name, problem.text)
-                    yield with_backup_cause(self._local, dataclasses.replace(problem, text=text))
+            app_problems = list(self._app_problems(account))
+            for target in self._targets_of(account):
+                yield from access_problems(target, app_problems, self._local.now_ms())
+            yield from app_problems
+
+    def _app_problems(self, account: str) -> Iterator[Problem]:
+        for app in self.apps_of(account):
+            for problem in backup_problems(self._targets_of(account), app, self._local.now_ms()):
+                text = self._local.text_about_app(account, app.name, problem.text)
+                yield with_backup_cause(self._local, dataclasses.replace(problem, text=text))
 
     def _find_orphans(self) -> Iterator[Problem]:
         """Yield the targets that the cluster knows, but that no member serves."""

@@ -5,12 +5,14 @@ from __future__ import annotations
 import hashlib
 import math
 from datetime import UTC, datetime
+from enum import StrEnum
 
 import msgspec
 
 from formation.backup.target.messages import NO_LIMIT, TargetSettings
 from formation.core.app import AppRecord, Outcome
 from formation.core.units import GIB, format_duration
+from formation.node.owner.effects import Consequence, Effect
 from formation.node.owner.problem import Problem
 
 RETRY_S = 300
@@ -38,6 +40,14 @@ class AppResult(msgspec.Struct, frozen=True, kw_only=True):
     """Backups were given up for it in vain, so that scheduled attempts give up no more."""
 
 
+class Upkeep(StrEnum):
+    """What is done to stored backups."""
+
+    VERIFIED = "verified"
+    REPAIRED = "repaired"
+    PRUNED = "pruned"
+
+
 class Health(msgspec.Struct, frozen=True, kw_only=True):
     """The state of an app's stored backups. The app may no longer exist."""
 
@@ -53,7 +63,8 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     given_up_ms: int = 0
     """When backups were last deleted early, because the target was full."""
     error: str = ""
-    """Why the last verification, repair or pruning failed."""
+    """Why the last upkeep failed, after the word for that."""
+    failed_upkeep: Upkeep | None = None
 
 
 class StoredTarget(TargetSettings, frozen=True, kw_only=True):
@@ -69,6 +80,9 @@ class StoredTarget(TargetSettings, frozen=True, kw_only=True):
     health: dict[str, Health] = msgspec.field(default_factory=dict)
     seen_ms: int = 0
     is_absent: bool = False
+    access_error: str = ""
+    """Why it could not be listed at the last attempt, which fails the backups of all apps."""
+    access_hint: str = ""
     may_delete: bool = True
     swept_ms: int = 0
     folders_size_bytes: int = 0
@@ -119,6 +133,11 @@ class StoredTarget(TargetSettings, frozen=True, kw_only=True):
         """The name of its directory on this node."""
         return target_id(self.account, self.name)
 
+    @property
+    def cause_id(self) -> str:
+        """The subject of the problem that it cannot be used."""
+        return f"{self.id}//access"
+
 
 def target_id(account: str, name: str) -> str:
     """Return `StoredTarget.id`."""
@@ -165,6 +184,7 @@ def problem_of(target: StoredTarget, app: AppRecord, now_ms: int, *, may_be_away
         # One retry comes first.
         delay_s=late_s if is_first else min(late_s, 2 * RETRY_S),
         is_expected=is_first,
+        consequence=Consequence(cause_ids=frozenset([target.cause_id]), effect=Effect.NO_BACKUP, name=app.name),
     )
 
 

@@ -188,9 +188,9 @@ function filePanel({ app, details }) {
   );
 }
 
-// The problem of a machine that is away stands for all that it causes.
+// The problem of a machine or a target that is away stands for all that it causes.
 function warningsOf(warnings, name, account) {
   const own = warnings.filter((each) => each.app === name && each.owner === account);
-  const machines = warnings.filter((each) => each.node_id && own.some((one) => one.part_of === each.node_id));
-  return [...machines, ...own.filter((each) => !each.part_of)];
+  const causes = warnings.filter((each) => each.cause_id && own.some((one) => one.part_of === each.cause_id));
+  return [...causes, ...own.filter((each) => !each.part_of)];
 }

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from formation.backup.target.location import LOCK_PERMISSIONS
 from formation.backup.target.verification import DAY_MS, MONTH_MS, monthly_bytes
 from formation.core.app import AppRecord
-from formation.core.units import format_count, format_size
-from formation.node.features.backups.targets.settings import AppResult, Health, StoredTarget, problem_of
+from formation.core.units import format_count, format_duration, format_size
+from formation.node.features.backups.targets.settings import AppResult, Health, StoredTarget, Upkeep, problem_of
 from formation.node.owner.problem import DELAY_S, Problem
 
 ADD_AGAIN = "run formation backup target add again, with the same name"
@@ -30,6 +30,18 @@ def backup_problems(targets: Sequence[StoredTarget], app: AppRecord, now_ms: int
             yield replace(_problem(target, f"{app.name}/warnings", text, hint), app=app.name)
 
 
+def access_problems(target: StoredTarget, app_problems: Iterable[Problem], now_ms: int) -> Iterator[Problem]:
+    """Yield the one problem that stands for those of the apps, if the target cannot be used. It begins with the first."""
+    caused = [each for each in app_problems if each.consequence and target.cause_id in each.consequence.cause_ids]
+    if target.access_error and caused:
+        first = min(caused, key=lambda each: (each.is_expected, each.delay_s))
+        age = format_duration(max(0, now_ms - target.seen_ms) // 1000)
+        text = f"the target {target.name} cannot be used ({target.access_error}; it was last seen {age} ago)"
+        yield replace(
+            first, subject=target.cause_id, text=text, hint=target.access_hint, app="", is_cause=True, consequence=None
+        )
+
+
 def stored_problems(target: StoredTarget, app: str, now_ms: int) -> Iterator[Problem]:
     """Yield what is wrong with an app's stored backups, and what has happened to them lately."""
     health, name = target.health.get(app, Health()), target.name
@@ -38,7 +50,7 @@ def stored_problems(target: StoredTarget, app: str, now_ms: int) -> Iterator[Pro
         hint = f"check its disk; to give up what cannot be repaired: formation backup target check {name} --remove-damaged"
         yield _problem(target, f"{app}/damaged", text, hint)
     # A backup begins with the verification, so a fault such as a full disk fails both. The owner hears of the backup.
-    if health.error and not (health.error.startswith("verified") and target.apps.get(app, AppResult()).error):
+    if health.error and not (health.failed_upkeep is Upkeep.VERIFIED and target.apps.get(app, AppResult()).error):
         text = f"the backups of {app} at {name} could not be {health.error}"
         yield _problem(target, f"{app}/upkeep", text, f"formation backup target check {name}")
     if abs(now_ms - health.repaired_ms) < EVENT_MS:

@@ -10,7 +10,7 @@ from formation.backup.target.storage import AbsentTargetError, DeletionDeniedErr
 from formation.backup.target.verification import CYCLE_MS, DAY_MS, up_to
 from formation.backup.target.watch import SilentTargetError
 from formation.core.errors import FormationError
-from formation.node.features.backups.targets.settings import Health, StoredTarget
+from formation.node.features.backups.targets.settings import Health, StoredTarget, Upkeep
 from formation.node.features.backups.targets.upkeep.bucket import is_bucket_due, tend_bucket
 from formation.node.features.backups.targets.upkeep.inspection import (
     SLICE_SIZE_BYTES,
@@ -54,11 +54,11 @@ async def sweep(visit: Visit, repairs: Repairs) -> None:
 
 async def verify_app(visit: Visit, app: str, *, is_requested: bool) -> None:
     """Verify a share of an app's backups, and of the host folders."""
-    visit.entry.update_health(app, error="")
-    async with _noting_failure(visit, app, "verified"):
+    visit.entry.update_health(app, error="", failed_upkeep=None)
+    async with _noting_failure(visit, app, Upkeep.VERIFIED):
         saved, _ = await visit.saved_folders()
         await verify_folder_share(visit, saved, is_requested=is_requested)
-    async with _noting_failure(visit, app, "verified"), visit.repository(app) as repository:
+    async with _noting_failure(visit, app, Upkeep.VERIFIED), visit.repository(app) as repository:
         await verify_share(visit, repository, is_requested=is_requested)
         await assess(visit, repository, app)
     if _is_behind(visit.target, visit.target.health.get(app, Health()), visit.local.now_ms()):
@@ -71,7 +71,7 @@ async def repair_app(visit: Visit, app: str, repairs: Repairs, *, is_requested: 
     if not health.damaged_ms:
         return
     is_due = is_requested or abs(now_ms - health.repair_tried_ms) >= REPAIR_RETRY_MS
-    async with _noting_failure(visit, app, "repaired"):
+    async with _noting_failure(visit, app, Upkeep.REPAIRED):
         if visit.damaged_snapshots:
             await inspect_folders(visit, (await visit.saved_folders())[0], 0.0)
         if visit.damaged_snapshots and is_due:
@@ -89,7 +89,7 @@ async def prune_app(visit: Visit, app: str, spared: frozenset[str] = frozenset()
     """Apply the retention to an app's backups, unless a restore is reading the target."""
     if not visit.entry.deleting.value:
         return
-    async with visit.entry.deleting, _noting_failure(visit, app, "pruned"):
+    async with visit.entry.deleting, _noting_failure(visit, app, Upkeep.PRUNED):
         visit.report("pruning")
         async with visit.repository(app) as repository:
             count = len(repository.backups())
@@ -121,14 +121,14 @@ def _noting_denial(visit: Visit) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def _noting_failure(visit: Visit, app: str, participle: str) -> AsyncIterator[None]:
+async def _noting_failure(visit: Visit, app: str, upkeep: Upkeep) -> AsyncIterator[None]:
     """Keep a failure of the upkeep from preventing a backup, as long as the target can be reached."""
     try:
         yield
     except (SilentTargetError, AbsentTargetError):
         raise
     except FormationError as exc:
-        visit.entry.update_health(app, error=f"{participle}: {exc.message}")
+        visit.entry.update_health(app, error=f"{upkeep}: {exc.message}", failed_upkeep=upkeep)
         visit.entry.disconnect()
         await visit.begin()
 

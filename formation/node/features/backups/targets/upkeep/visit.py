@@ -16,7 +16,7 @@ from formation.backup.target.pack_index import PackIndex
 from formation.backup.target.record import SavedFolder
 from formation.backup.target.repository import Repository
 from formation.backup.target.storage import AbsentTargetError, Storage, read_marker
-from formation.core.errors import UnavailableError
+from formation.core.errors import FormationError, UnavailableError
 from formation.node.features.backups.targets.connection import Connection, index_path
 from formation.node.features.backups.targets.entry import AppFolders, Entry
 from formation.node.features.backups.targets.settings import StoredTarget
@@ -74,18 +74,18 @@ class Visit:
         """Connect, and find out which disk is there and what it has."""
         self.report("connecting to")
         self.connection = self.entry.connect()
-        self.entry.update(is_absent=False)
         try:
             files = await self.run(self.storage.list, RECORDS_FOLDER)
             marker = await self.run(read_marker, self.storage)
-        except AbsentTargetError as exc:
-            self.entry.update(is_absent=True)
-            if self.target.access.location.startswith("/"):
+        except FormationError as exc:
+            is_absent = isinstance(exc, AbsentTargetError)
+            if is_absent and self.target.access.location.startswith("/"):
                 exc.hint += "; add the target again with --create for a new disk, or with --away 14d if disks take turns"
+            self.entry.update(is_absent=is_absent, access_error=exc.message, access_hint=exc.hint)
             raise
         if marker != self.target.disk:
             self._change_disk(marker)
-        self.entry.update(seen_ms=self.local.now_ms())
+        self.entry.update(seen_ms=self.local.now_ms(), is_absent=False, access_error="")
         self.listed = sorted(filter(None, map(parse_backup_name, files)))
         writer = self.target.key.writer
         own = {name.app for name in self.listed if name.writer == writer}
