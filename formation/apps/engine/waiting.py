@@ -275,14 +275,14 @@ class Waiter:
         return max(self.stable_s, stable_s_of(spec, has_passed_check=False) if self.has_edits else SETTLE_S)
 
     def _follow(self, vm: ObservedVm, watch: StartWatch) -> None:
-        """Record a poll, and show the log of a service that has ended for the first time. A revert shows it anyway."""
+        """Record a poll, and show the cause and the log of the first failure. A revert shows them anyway."""
         name, now_s = vm.spec.name, time.monotonic()
         self._check_no_crash(vm)
         watch.note(vm, now_s=now_s)
         self._awaited.add(name)
         if not (watch.is_broken or vm.is_serving or vm.is_waiting or vm.is_standby):
             self._starting_s[name] = now_s
-        if watch.is_failing and vm.has_crashed and not (vm.is_on_trial or name in self._logged):
+        if watch.is_failing and (vm.has_crashed or vm.awaits_new_boot) and not (vm.is_on_trial or name in self._logged):
             self._logged.add(name)
             lines = self._log_tail(vm)
             self._report("note", service_of(vm.spec), f"{vm.reason}; its log ends with:" if lines else vm.reason)

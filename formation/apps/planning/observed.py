@@ -70,6 +70,11 @@ class ObservedVm:
         return self.is_current and parse_reason(self.reason) is Reason.UNHEALTHY
 
     @property
+    def awaits_new_boot(self) -> bool:
+        """Whether its guest has ended or could not be booted, and its node will try again."""
+        return self.is_current and parse_reason(self.reason) is Reason.RESTARTING
+
+    @property
     def has_crashed(self) -> bool:
         """Whether its service has ended within the last minute, and its guest starts it again."""
         return self.is_current and parse_reason(self.reason) in (Reason.SERVICE_ENDED, Reason.CRASH_LOOP)

@@ -4,9 +4,10 @@ import pytest
 import trio
 
 from formation.apps.engine import deployer, waiting
-from formation.core.errors import FormationError
+from formation.core.errors import FormationError, HostError
 from formation.core.units import MIB
 from formation.pack.pull.resolver import PullProgress
+from formation.testing.hypervisor import FakeHypervisor
 from formation.vmm.lifecycle import provisioner
 from tests.unit.apps.engine.test_deployer import digest_of, user  # noqa: F401
 
@@ -38,3 +39,16 @@ async def test_a_slow_image_is_awaited_and_a_stalled_one_is_not(user, autojump_c
         assert {(phase, "fetching its image: 5 of 8 MiB") for phase in ("fetching", "running")} <= seen
         with pytest.raises(FormationError, match=r"db is not ready after 40.*fetching its image: 1 of 8 MiB"):
             await me.up({"web": {"image": "web:2", "volumes": ["data:/data"]}, "db": {"image": "db:2"}})
+
+
+async def test_the_cause_of_a_failing_boot_is_named_at_the_first_retry(user, autojump_clock, monkeypatch):  # noqa: F811
+    async def boot_vm(*_):
+        raise HostError("mke2fs failed: no space")
+
+    monkeypatch.setattr(FakeHypervisor, "boot_vm", boot_vm)
+    async with user() as me:
+        lines = []
+        with pytest.raises(FormationError, match="mke2fs failed"):
+            await me.up({"web": {"image": "web:1"}}, on_progress=lines.append, timeout_s=60)
+        (note,) = (each.text for each in lines if each.kind == "note" and "mke2fs failed" in each.text)
+        assert note.endswith("for the 1st time")
