@@ -10,6 +10,8 @@ import trio
 
 from formation.api.dns import GET_INGRESS, LIST_LOST_ROLES, SET_INGRESS_ROLE
 from formation.api.node import for_people
+from formation.apps.recovery import lost_machines
+from formation.apps.recovery.stranded_apps import AppRecovery
 from formation.cli.dashboard.recovery import recover
 from formation.core.errors import UsageError
 from formation.net.ingress.settings import IngressSettings
@@ -225,6 +227,25 @@ def test_the_end_of_a_lost_machines_backups_is_not_silent(tmp_path, voter_count)
         assert problems(world, 1) == []
 
     play(story, voter_count=voter_count, node_count=max(2, voter_count))
+
+
+def test_a_target_is_no_problem_while_a_recovery_starts_the_apps_before_it(tmp_path, monkeypatch):
+    async def story(world, command, do):
+        await do(lambda cloud: (cloud.backups.targets.add("usb", str(tmp_path)), cloud.apps.backup(APP)))
+        await lose(world, 0)
+        seen, wait_until_back = [], AppRecovery.wait_until_back
+
+        def slowly(*arguments):
+            lost_machines.time.sleep(120)
+            seen.extend(problems(world, 1))
+            return wait_until_back(*arguments)
+
+        monkeypatch.setattr(AppRecovery, "wait_until_back", slowly)
+        status, messages = await take_over(world, command, f"recover --from {tmp_path} --yes")
+        assert status == 0, messages
+        assert [text for text in seen if "usb" in text] == ["the recovery has not brought back backup target usb"]
+
+    play(story, voter_count=1, node_count=2)
 
 
 @pytest.mark.parametrize("newer", ["backup", pytest.param("copy", marks=deep)])

@@ -218,13 +218,14 @@ class HomeRecovery:
             yield from (f"  {line}" for line in app.describe())
         yield from (describe_setting(each) for each in self.settings if each.name not in self.apps or each.details)
 
-    def apply(self, report: Reporter) -> list[Shortfall]:
-        """Bring back all that is planned, and return what is not as before."""
-        self._report = report
-        # The cluster may have been taken over since the plan.
-        signer = self._account.signer
-        self._account = Account(self._account.api, lambda: signer)
+    def begin(self, account: Account) -> None:
+        """Record all that is planned. The cluster may have been taken over since the plan, so `account` is a new one."""
+        self._account = account
         self._record_pending()
+
+    def apply(self, report: Reporter) -> list[Shortfall]:
+        """After `begin`, bring back all that is planned, and return what is not as before."""
+        self._report = report
         errors = self.unreadable | attempt_each(self.apps, self._restore_app, may_need_others=self._may_need_others)
         shortfalls = [Shortfall(f"{name} is not back: {error.message}", error.hint) for name, error in errors.items()]
         for setting in (each for each in self.settings if not (each.part is Part.SETTINGS and each.name in errors)):

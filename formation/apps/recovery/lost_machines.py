@@ -15,6 +15,7 @@ from formation.apps.recovery.outcome import Shortfall
 from formation.apps.recovery.stranded_apps import AppRecovery, origin_text
 from formation.client.backups.targets import Targets
 from formation.client.intents import Account, now_ms
+from formation.client.node import Client
 from formation.client.polling import poll
 from formation.client.stranded import Stranded
 from formation.client.successor import admission_text, effect_of, node_names, wait_for_restart
@@ -29,14 +30,31 @@ NOTICE_POLL_S = 1.0
 RECENT_COPY_MS = 600_000
 
 
+def wait_until_losses_are_noticed(api: Client) -> list[str]:
+    """Return any warnings. A machine without power closes no connection, so the node believes in it until a timeout."""
+    present = {api.fetch(GET_STATUS)["node"]["id"]}
+    for nodes in poll(partial(api.fetch, LIST_NODES), timeout_s=NOTICE_TIMEOUT_S, interval_s=NOTICE_POLL_S):
+        trusted = {node["node_id"]: node["name"] for node in nodes if node["silent_s"] <= UNKNOWN_AFTER_S}
+        present |= {node_id for node_id in trusted.keys() - present if _responds(api, node_id)}
+        if not (doubtful := [name for node_id, name in trusted.items() if node_id not in present]):
+            return []
+    return [f"{', '.join(doubtful)} is connected, but does not respond; to recover its apps, switch it off"]
+
+
+def _responds(api: Client, node_id: str) -> bool:
+    try:
+        api.post(PING_PEER, node_id, body={})
+    except UnavailableError:
+        return False
+    return True
+
+
 class LostMachines:
-    """Making it changes nothing."""
+    """Make it after `wait_until_losses_are_noticed`. That changes nothing."""
 
     def __init__(self, account: Account, saved: Mapping[str, Found], *, may_grant_access: bool) -> None:
         self._account, self._api = account, account.api
         self._new_recovery = partial(AppRecovery, account.api, account.signer, saved=saved, may_grant_access=may_grant_access)
-        self.warnings: list[str] = []
-        self._wait_until_losses_are_noticed()
         self.successor = self._plan_successor()
         self._recovery = self._new_recovery()
         self.items = self._recovery.plan(needs_quorum=self.successor is None)
@@ -45,24 +63,6 @@ class LostMachines:
     def uncopied_apps(self) -> set[str]:
         """The apps of which a part cannot continue from the copies in the cluster."""
         return {item.app for item in self.items if item.problem} - {""}
-
-    def _wait_until_losses_are_noticed(self) -> None:
-        """A machine that has lost its power closes no connection, so the node believes in it until a timeout."""
-        api = self._api
-        present = {api.fetch(GET_STATUS)["node"]["id"]}
-        for nodes in poll(partial(api.fetch, LIST_NODES), timeout_s=NOTICE_TIMEOUT_S, interval_s=NOTICE_POLL_S):
-            trusted = {node["node_id"]: node["name"] for node in nodes if node["silent_s"] <= UNKNOWN_AFTER_S}
-            present |= {node_id for node_id in trusted.keys() - present if self._responds(node_id)}
-            if not (doubtful := [name for node_id, name in trusted.items() if node_id not in present]):
-                return
-        self.warnings.append(f"{', '.join(doubtful)} is connected, but does not respond; to recover its apps, switch it off")
-
-    def _responds(self, node_id: str) -> bool:
-        try:
-            self._api.post(PING_PEER, node_id, body={})
-        except UnavailableError:
-            return False
-        return True
 
     def _plan_successor(self) -> RecoveryPlan | None:
         api = self._api
@@ -102,18 +102,19 @@ class LostMachines:
             yield f"  {self._name_of(item)}: {effect}"
         yield from (f"  {text}" for text in self._recovery.consequences())
 
-    def apply(
-        self, report: Reporter, confirm: Callable[[Sequence[str]], bool], *, timeout_s: float | None, skipped: Collection[str]
-    ) -> list[Shortfall]:
-        """Carry out the confirmed plan, except for the `skipped` apps, and return what is not back."""
-        if self.successor is not None:
-            started_s = time.monotonic()
-            report("waiting", "", "the takeover of the cluster")
-            self.successor = self._api.post(RECOVER_CLUSTER, body={"confirm": self.successor["plan"]})
-            wait_for_restart(self._api, self.successor, RESTART_TIMEOUT_S)
-            report("done", "", "the cluster works again", since_s=started_s)
-            if not self.successor["is_member"] or not self._plan_again(confirm):
-                return [Shortfall("the apps of the lost machine are not started yet", "formation recover")]
+    def take_over(self, report: Reporter, confirm: Callable[[Sequence[str]], bool]) -> bool:
+        """Found a successor if the quorum is lost, and return whether `apply` may follow."""
+        if self.successor is None:
+            return True
+        started_s = time.monotonic()
+        report("waiting", "", "the takeover of the cluster")
+        self.successor = self._api.post(RECOVER_CLUSTER, body={"confirm": self.successor["plan"]})
+        wait_for_restart(self._api, self.successor, RESTART_TIMEOUT_S)
+        report("done", "", "the cluster works again", since_s=started_s)
+        return self.successor["is_member"] and self._plan_again(confirm)
+
+    def apply(self, report: Reporter, *, timeout_s: float | None, skipped: Collection[str]) -> list[Shortfall]:
+        """Bring back the planned apps and VMs, except for the `skipped` apps, and return what is not back."""
         if not self.items:
             return []
         self._recovery.report = report

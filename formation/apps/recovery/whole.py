@@ -9,7 +9,7 @@ from formation.apps.engine.progress import Reporter
 from formation.apps.recovery.dismissal import dismiss, plan_dismissals
 from formation.apps.recovery.home import HomeRecovery, describe_setting, pending_entries, restore_setting
 from formation.apps.recovery.ingress_role import lost_role, missing_role
-from formation.apps.recovery.lost_machines import LostMachines
+from formation.apps.recovery.lost_machines import LostMachines, wait_until_losses_are_noticed
 from formation.apps.recovery.outcome import Outcome, Shortfall, examine_home
 from formation.apps.recovery.project_files import LostProjects
 from formation.apps.recovery.saved_home import SavedHome
@@ -24,7 +24,7 @@ class Recovery:
     def __init__(
         self,
         account: Account,
-        saved: SavedHome | None,
+        read_saved: Callable[[], SavedHome] | None,
         *,
         timeout_s: float | None = None,
         dismisses: bool = True,
@@ -34,12 +34,14 @@ class Recovery:
         """Plan it.
 
         Args:
-          saved: the backups at a location, for what the cluster lacks.
+          read_saved: reads the backups at a location, for what the cluster lacks. It skips those of live machines.
           dismisses: whether the lost machines also leave a cluster that has kept its quorum.
           may_grant_access: otherwise no file is written, and an app that needs new access to the host stays down.
           is_attended: as for `HomeRecovery`.
         """
         self._account, self._timeout_s = account, timeout_s
+        self._doubts = wait_until_losses_are_noticed(account.api)
+        saved = read_saved() if read_saved else None
         self._lost = lost = LostMachines(account, saved.apps if saved else {}, may_grant_access=may_grant_access)
         home = None
         if saved is not None:
@@ -85,7 +87,7 @@ class Recovery:
         unreadable = self._home.unreadable.items() if self._home else ()
         notes = self._home.notes if self._home else self._lost.unread_targets()
         failures = (f"{name} cannot come back: {error.message}" for name, error in unreadable)
-        return [*self._lost.warnings, *notes, *failures, *(self._projects.warnings if self._projects else ())]
+        return [*self._doubts, *notes, *failures, *(self._projects.warnings if self._projects else ())]
 
     def describe(self) -> Iterator[str]:
         """Yield the lines of the plan."""
@@ -100,10 +102,16 @@ class Recovery:
 
     def apply(self, report: Reporter, confirm: Callable[[Sequence[str]], bool]) -> Outcome:
         """Carry out the confirmed plan. `confirm` gets what a takeover has added to it, which is rare."""
-        shortfalls: list[Shortfall] = self._lost.apply(report, confirm, timeout_s=self._timeout_s, skipped=self._from_target)
+        may_start = self._lost.take_over(report, confirm)
         # The cluster may have been taken over.
         signer = self._account.signer
         account = Account(self._account.api, lambda: signer)
+        if self._home is not None:
+            self._home.begin(account)
+        if may_start:
+            shortfalls = self._lost.apply(report, timeout_s=self._timeout_s, skipped=self._from_target)
+        else:
+            shortfalls = [Shortfall("the apps of the lost machine are not started yet", "formation recover")]
         if self._home is not None:
             shortfalls += self._home.apply(report)
         if self._projects is not None:

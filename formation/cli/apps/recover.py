@@ -67,12 +67,12 @@ def recover_home(
     timeout_s = parse_timeout_s(timeout)
     if from_ is not None and key is not None:
         _set_up_new_machine(cli, key)
-    saved = None
+    read_saved = None
     if from_ is not None:
         names = [row["name"] for row in backups_of(cli).targets.list() if row["location"]]
         source = from_ if from_ in names else access_of(cli, from_, credentials)
-        saved = read_saved_home(cli.account, source, decryption_key(cli, key))
-    recovery = Recovery(cli.account, saved, timeout_s=timeout_s, dismisses=not keep_machines, is_attended=not yes)
+        read_saved = partial(read_saved_home, cli.account, source, decryption_key(cli, key))
+    recovery = Recovery(cli.account, read_saved, timeout_s=timeout_s, dismisses=not keep_machines, is_attended=not yes)
     for line in recovery.describe():
         cli.out.remark(line)
     for warning in recovery.warnings:
@@ -80,7 +80,7 @@ def recover_home(
     if recovery.has_steps:
         if not (yes or is_confirmed(cli, "\nRecover all this?", refusal=_REFUSAL)):
             return 1
-    elif saved is None:
+    elif from_ is None:
         cli.out.remark("No machine with your apps is lost. On a new machine, add --from and the location of your backups.")
     else:
         cli.out.remark("There is nothing more to bring back from these backups.")

@@ -32,8 +32,6 @@ _OUTAGES = ("reboot", "power_cut", *_LOSSES)
 CAUSES = {
     SILENCE: _OUTAGES,
     "machine": ("lost_one_of_two",),
-    # A recovery brings the targets back after the apps.
-    "target": ("lost_one_of_two",),
     "quorum": ("lost_one_of_two", "full_disk"),
     "disk": ("full_disk",),
     "upgrade": ("upgrade", "bad_upgrade"),

@@ -23,7 +23,6 @@ _TOPICS = {
     "late drill": r"the restore drill of (\S+) from usb has not run",
     "backup": r"(?:the backup of (\S+) to usb (?:failed|is late)|the target (usb) cannot be used)",
     "backup warning": r"the last backup of (\S+) to usb has a warning",
-    "target": r"the target (\S+) gets no backups, because its node has left",
     "disk": r"the disk is (full|filling)",
     "machine": r"^the machine (\S+) is offline",
     "service": r"^(.+?) is (?:down|failing|unreachable|still)",

@@ -27,6 +27,7 @@ from formation.core.files.atomic_write import replace_durably, sync_directory
 from formation.core.files.formats import encode_file, read_file
 from formation.core.ids import NodeId
 from formation.core.model.copies import RESTORING, CopyStatus
+from formation.core.model.recovery import Part, pending_key
 from formation.core.model.saved_settings import SavedSettings, SettingsSource
 from formation.node.features.backups.access import check_permit, target_nodes
 from formation.node.features.backups.capture.coordinator import members_of
@@ -349,10 +350,12 @@ class BackupTargets:
                 yield with_backup_cause(self._local, dataclasses.replace(problem, text=text))
 
     def _find_orphans(self) -> Iterator[Problem]:
-        """Yield the targets that the cluster knows, but that no member serves."""
+        """Yield the targets that the cluster knows, but that no member serves. A recovery reports those that it will add."""
         local, view = self._local, self._local.state.view
         for record in view.values_below(KEY_PREFIX):
             node_id, name = split_target_key(record.key)
+            if (pending := view.value(record.account, pending_key(Part.TARGET, name))) is not None and pending.value:
+                continue
             is_lost = node_id == local.node_id and target_id(record.account, name) not in (*self._entries, *self._unreadable)
             if record.value is not None and (is_lost or view.node(node_id) is None or not view.may_write(node_id)):
                 yield Problem(
