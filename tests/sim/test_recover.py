@@ -215,6 +215,7 @@ def test_one_command_right_after_the_loss_takes_the_cluster_over_with_the_apps_a
             run = CommandLine(user._terminal, patch).run
             status, _, plan = await run("recover", at=1)
             assert (status, "shop-db: continues from a copy" in plan, "quorum" in plan or "voter" in plan) == (2, True, False)
+            assert "starts elsewhere" not in plan
             status, messages = await take_over(world, run, f"recover --from {tmp_path} --yes")
             assert (status, "comes from its backup" in messages) == (0, False), messages
             assert two_machines.rows_of(world) == before

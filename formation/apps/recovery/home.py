@@ -48,6 +48,9 @@ from formation.core.model.recovery import Part, begun_key, part_of, pending_key
 from formation.core.model.workload.host.access import allow_command
 from formation.core.units import format_count, format_duration
 
+# A backup is taken just after a point of its own, and a copy is quicker to start from.
+LEAD_MS_MIN = 60_000
+
 
 @dataclass(slots=True, kw_only=True)
 class PlannedApp:
@@ -150,7 +153,7 @@ class HomeRecovery:
             return False
         saved_ms = {volume.name: volume.taken_ms for volume in found.backup.volumes}
         leads_ms = [saved_ms.get(volume, 0) - time_ms for volume, time_ms in self._data_times_ms(name).items()]
-        return any(leads_ms) and min(leads_ms) >= 0
+        return max(leads_ms, default=0) > LEAD_MS_MIN and min(leads_ms) >= 0
 
     def _data_times_ms(self, name: str) -> dict[str, float]:
         """Return the time of each volume's newest reachable state. That of a volume on a live machine is infinite."""

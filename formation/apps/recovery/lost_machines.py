@@ -96,7 +96,10 @@ class LostMachines:
         if names := ", ".join(sorted(lost | {item.node for item in self.items})):
             yield f"Unreachable: {names}. If that is only switched off, start it instead, and its apps return by themselves."
         if plan is not None:
-            yield from effect_of(plan).splitlines()
+            # The owner's own VMs do not wait for their failover.
+            own_ids = {item.id for item in self.items}
+            others = [vm for vm in plan["lost_vms"] if vm["vm_id"] not in own_ids]
+            yield from effect_of({**plan, "lost_vms": others}).splitlines()
         for item in (each for each in self.items if each.app not in skipped):
             effect = f"cannot continue: {item.problem}" if item.problem else f"continues {origin_text(item.taken_ms)}"
             yield f"  {self._name_of(item)}: {effect}"
