@@ -100,7 +100,13 @@ def regressions(before: Health, after: Health) -> list[str]:
 
 
 def watch(
-    cli: Cli, runner: Runner, before: Health, *, wrong_program: Callable[[], str], timeout_s: float, stable_s: float = STABLE_S
+    cli: Cli,
+    runner: Runner,
+    before: Health,
+    *,
+    timeout_s: float,
+    stable_s: float = STABLE_S,
+    wrong_program: Callable[[], str] = str,
 ) -> str:
     """Wait until the node has been as good as before for `stable_s`. Return why it has not; empty if it has.
 

@@ -21,6 +21,7 @@ from formation.cli.service.closing_ports import warn_of_restart
 from formation.cli.service.runner import Runner, find_runner, own_socket
 from formation.cli.upgrade.health import Health, baseline
 from formation.cli.upgrade.level import check_way_back
+from formation.cli.upgrade.rehearsal import rehearse
 from formation.cli.upgrade.switch import Switch, restore_units
 from formation.core.errors import ConflictError, DeniedError, FormationError, InterruptedByUserError, NotFoundError, UsageError
 from formation.packaging.installation import PREVIOUS, Copy, Installation, Origin
@@ -201,6 +202,9 @@ class Machine:
         if old is not None:
             self._make_current(old)
         self._check_state(old, new)
+        if runner is not None and old is None and new.can_upgrade:
+            # Nothing could take over from a version that fails, so the running node stays until this one has proved itself.
+            rehearse(self.cli, new, timeout_s=self.timeout_s)
         if old is None or runner is None:
             self._make_current(new)
             self.installation.keep_as_previous(old, new)

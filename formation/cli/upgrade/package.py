@@ -38,7 +38,7 @@ def finish_installation(cli: Cli, old_version: str, *, timeout_s: float) -> None
     warn_of_restart(cli)
     cli.out.remark(f"Restarting the node, and checking it and its apps for {STABLE_S:.0f} s.")
     runner.restart()
-    if reason := watch(cli, runner, before, wrong_program=str, timeout_s=timeout_s):
+    if reason := watch(cli, runner, before, timeout_s=timeout_s):
         raise HostError(f"{__version__} has failed its check: {reason}", hint=hint)
 
 

@@ -10,11 +10,8 @@ Three things can end a switch early, and each has its own way back:
 from __future__ import annotations
 
 import os
-import signal
-import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import msgspec
@@ -23,6 +20,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.service import plan
 from formation.cli.service.runner import Runner
 from formation.cli.upgrade.health import STABLE_S, Health, watch
+from formation.cli.upgrade.standby import standby
 from formation.core.errors import FormationError, HostError, InterruptedByUserError
 from formation.packaging.installation import CANDIDATE, Copy, Installation, UpgradeRecord
 from formation.packaging.location import CURRENT
@@ -58,7 +56,7 @@ class Switch:
             outcome="checking",
             units={name: manager.read(name) or "" for name in UNITS if manager.is_ours(name)},
         )
-        with _standby(lambda: self._switch_back(msgspec.structs.replace(record, outcome="interrupted"))):
+        with standby(lambda: self._switch_back(msgspec.structs.replace(record, outcome="interrupted"))):
             try:
                 reason = self._try(record)
             except FormationError as error:
@@ -137,37 +135,3 @@ def restore_units(record: UpgradeRecord) -> None:
         manager.write(name, text)
     if changed:
         manager.control("daemon-reload")
-
-
-@contextmanager
-def _standby(take_over: Callable[[], None]) -> Iterator[None]:
-    """Call `take_over` in a forked process unless the block ends normally. That process shares the lock."""
-    reading, writing = os.pipe()
-    sys.stdout.flush()
-    sys.stderr.flush()
-    if not (pid := os.fork()):
-        try:
-            os.close(writing)
-            _detach()
-            if not os.read(reading, 1):
-                take_over()
-        finally:
-            os._exit(0)
-    os.close(reading)
-    try:
-        yield
-        with suppress(OSError):
-            os.write(writing, b".")
-    finally:
-        os.close(writing)
-        os.waitpid(pid, 0)
-
-
-def _detach() -> None:
-    os.setsid()
-    # Unlike an ignored signal, a handler is not inherited by the node.
-    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda *_: None)
-    nothing = os.open(os.devnull, os.O_RDWR)
-    for fd in (0, 1, 2):
-        os.dup2(nothing, fd)

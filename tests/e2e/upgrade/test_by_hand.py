@@ -17,7 +17,6 @@ from typing import IO
 
 import pytest
 
-from formation import __version__
 from formation.cli.demo.local_network import end_processes_of, environment_for
 from formation.cli.service.plan import lock_holder
 from formation.packaging.installation import CANDIDATE, Installation
@@ -206,13 +205,10 @@ def test_the_node_keeps_how_it_was_started(machine: Machine) -> None:
 
 @deep
 def test_a_clone_that_is_behind_is_not_installed(machine: Machine) -> None:
-    later = f"{__version__.rpartition('.')[0]}.99"
-    metadata = f"formation-{__version__}.dist-info/METADATA"
-    edits = {"formation/__init__.py": (__version__, later), metadata: (f"Version: {__version__}", f"Version: {later}")}
-    machine.run("upgrade", machine.version(edits))
+    machine.run("upgrade", machine.version(versions.LATER))
     pid = machine.pid
     assert "older than the installed one" in machine.run("upgrade", fails=True)
-    assert (machine.pid, machine.status()["version"]) == (pid, later)
+    assert (machine.pid, machine.status()["version"]) == (pid, versions.LATER_VERSION)
 
 
 @deep

@@ -7,6 +7,7 @@ import zipfile
 from collections.abc import Mapping
 from pathlib import Path
 
+from formation import __version__
 from formation.packaging.versions.builder import Builder, own_origin
 
 _READY = '        supervisor.notify("READY=1")\n'
@@ -16,13 +17,18 @@ Edits = Mapping[str, tuple[str, str]]
 """By file, a text and its replacement."""
 
 HARMLESS: Edits = {"formation/__init__.py": ('"""Formation:', '"""A later Formation:')}
+LATER_VERSION = f"{__version__.rpartition('.')[0]}.99"
+LATER: Edits = {
+    "formation/__init__.py": (__version__, LATER_VERSION),
+    f"formation-{__version__}.dist-info/METADATA": (f"Version: {__version__}", f"Version: {LATER_VERSION}"),
+}
 REJECTED: dict[str, Edits] = {
     "cannot compile": {"formation/apps/updates/__init__.py": ('"""', '(\n"""')},
     "No module named 'missing'": {_RUN: ("import trio\n", "import trio, missing\n")},
     "cannot read the state store": {
         "formation/state/replica/replica.py": ("    def recover(", "    def recover(*_, **__): {}[0]\n\n    def _recover(")
     },
-    "cannot run formation upgrade": {"formation/cli/upgrade/switch.py": ("import signal\n", "import signal, missing\n")},
+    "cannot run formation upgrade": {"formation/cli/upgrade/switch.py": ("import time\n", "import time, missing\n")},
 }
 """By a part of the error. These never get to run the node."""
 ENDS: Edits = {_RUN: (_SERVE, '    raise RuntimeError("broken on purpose")\n')}
