@@ -5,7 +5,7 @@ in `Event.since`. Check a capability in one of three ways:
 
 - of one node or client, with `is_in` and its version;
 - of a replicated rule, with `has_level` and `since`, because all members must change together;
-- in a client, with `nodes_older_than` and `since`.
+- in a client, with `since`: `require_level` refuses a feature, and `nodes_older_than` tells when to do without it.
 """
 
 from __future__ import annotations

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from formation.api.node import ShownNode
 from formation.api.records import VmRecordJson
-from formation.core.model.trial_period import check_no_period_awaited, describe_older
+from formation.core.errors import ConflictError
+from formation.core.model.trial_period import awaited_period, describe_older, period_error
 from formation.releases import release_of
 
 if TYPE_CHECKING:
@@ -169,9 +170,22 @@ def nodes_older_than(level: str, nodes: Iterable[ShownNode]) -> list[str]:
     return [describe_older(node["name"], node["version"]) for node in older]
 
 
-def check_trial_period(what: str, level: str, nodes: Iterable[ShownNode]) -> None:
-    """Raise `ConflictError` if `what` lacks its feature level only because of the trial period of an upgrade."""
-    check_no_period_awaited(what, level, (node["version"] for node in _below(level, nodes)))
+def require_level(what: str, level: str, nodes: Iterable[ShownNode]) -> None:
+    """Raise the error of `level_error` unless the cluster has a feature level."""
+    if older := _below(level, nodes):
+        raise level_error(what, level, older)
+
+
+def level_error(what: str, level: str, nodes: Iterable[ShownNode]) -> ConflictError:
+    """Say why `what`, a singular noun, lacks its feature level: only for a trial period, or because nodes are older."""
+    older = _below(level, nodes)
+    if period := awaited_period(level, (node["version"] for node in older)):
+        return period_error(what, period)
+    names = f"; older: {', '.join(nodes_older_than(level, older))}" if older else ""
+    return ConflictError(
+        f"{what} needs version {level} on all nodes{names}",
+        hint="upgrade the older nodes; formation node list shows the versions",
+    )
 
 
 def _below(level: str, nodes: Iterable[ShownNode]) -> list[ShownNode]:

@@ -29,7 +29,7 @@ from formation.backup.target.record import AppBackup, SavedVolume
 from formation.client.images.platforms import Needs, choose, labels_of
 from formation.client.images.source import source_salt
 from formation.client.trees.sealed_paths import open_services
-from formation.client.vm_request import nodes_older_than
+from formation.client.vm_request import require_level
 from formation.core.app import ServiceRelease, volume_paths
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError
@@ -277,9 +277,8 @@ def _check_deployable(
     hint = "remove it first, or make a volume outlive its VM with formation volume keep"
     losses = (*plan_removal(replaced).losses, *plan.losses)
     problems += [Problem(f"it would delete {describe_loss(loss, replaced)}", hint) for loss in losses]
-    if nodes_older_than(VolumesRestored.since, session.nodes()):
-        problems.append(Problem(f"all nodes need version {VolumesRestored.since}", "formation node list shows their versions"))
     _reject(session, problems)
+    require_level(f"the restore of {session.name}", VolumesRestored.since, session.nodes())
 
 
 def _reject(session: AppSession, problems: Sequence[Problem]) -> None:

@@ -33,7 +33,7 @@ from formation.client.backups.targets import Targets
 from formation.client.copies.contents import unseal
 from formation.client.copies.lookup import time_text
 from formation.client.intents import now_ms
-from formation.client.vm_request import check_trial_period, nodes_older_than
+from formation.client.vm_request import require_level
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import ConflictError, FormationError, UnavailableError, UsageError
 from formation.core.event.volumes import RestoredVolume
@@ -259,11 +259,8 @@ def _check_options(session: AppSession, options: RestoreOptions) -> None:
         raise UsageError("the restore of a volume keeps the present images", hint="omit --platform or --volume")
     if options.is_partial and options.folder_mode == "overwrite":
         raise UsageError("the restore of a volume leaves host folders alone", hint="omit --folders or --volume")
-    if options.salvages and nodes_older_than(Capability.SALVAGE.since, session.nodes()):
-        check_trial_period("--salvage", Capability.SALVAGE.since, session.nodes())
-        raise ConflictError(
-            f"--salvage needs version {Capability.SALVAGE.since} on all nodes", hint="formation node list shows their versions"
-        )
+    if options.salvages:
+        require_level("--salvage", Capability.SALVAGE.since, session.nodes())
 
 
 def _await_update(session: AppSession) -> None:

@@ -17,7 +17,7 @@ from formation.apps.engine.session import AppSession
 from formation.apps.engine.turn import TRANSIENT_ERRORS
 from formation.apps.engine.workflows import CancelledError, attach, running_change
 from formation.apps.planning.steps import Target
-from formation.client.vm_request import check_trial_period, nodes_older_than
+from formation.client.vm_request import require_level
 from formation.compose.names import APP_NAME_LENGTH_MAX, app_label
 from formation.core.app import Outcome, refuse_clone
 from formation.core.errors import ConflictError, FormationError, NotFoundError, UsageError
@@ -95,10 +95,7 @@ def _check_request(session: AppSession, original: str, lifetime_s: float | None)
         )
     if session.name == original:
         raise UsageError("a clone needs a name of its own", hint=f"to replace the app: formation app restore {original}")
-    if older := nodes_older_than(Capability.SEALING.since, session.nodes()):
-        check_trial_period("clones", Capability.SEALING.since, session.nodes())
-        message = f"clones need version {Capability.SEALING.since} on every node, but {', '.join(older)} has an older one"
-        raise ConflictError(message, hint="upgrade it")
+    require_level("a clone", Capability.SEALING.since, session.nodes())
     refuse_clone(get_app(session.api, session.owner, original), "cloned")
 
 

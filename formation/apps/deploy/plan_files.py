@@ -22,11 +22,11 @@ from formation.apps.deploy.sources import Sources
 from formation.apps.engine.session import AppSession
 from formation.apps.planning.obstacles import unbound_services
 from formation.client.images.session import ImageSession
-from formation.client.vm_request import check_trial_period, nodes_older_than
-from formation.client.vms.updates import nodes_without_trials
+from formation.client.vm_request import require_level
 from formation.compose.definition import AppDefinition
 from formation.core.app import refuse_clone
 from formation.core.errors import ConflictError, UsageError
+from formation.core.event import VmRedefined
 from formation.releases import Capability
 
 
@@ -60,14 +60,9 @@ def _check_is_deployable(session: AppSession, app: AppDefinition) -> None:
     """Raise if the app has no services, or a node is too old for apps."""
     if not (app.services or app.inactive_services or app.services_without_replicas):
         raise UsageError(f"{app.name} has only an updater, so there is nothing to deploy", hint="formation app updates --help")
-    if old := nodes_without_trials(session.nodes()):
-        raise ConflictError(f"apps need version 0.2.0 on every node, but {', '.join(old)} has an older one", hint="upgrade it")
-    if app.wants_host and (old := nodes_older_than(Capability.HOST_KERNEL.since, session.nodes())):
-        check_trial_period("an app on the host", Capability.HOST_KERNEL.since, session.nodes())
-        message = (
-            f"an app on the host needs version {Capability.HOST_KERNEL.since} on every node, but {old[0]} has an older one"
-        )
-        raise ConflictError(message, hint="upgrade it")
+    require_level("an app", VmRedefined.since, session.nodes())
+    if app.wants_host:
+        require_level("an app on the host", Capability.HOST_KERNEL.since, session.nodes())
 
 
 def _read_cluster(session: AppSession, images: ImageSession, app: AppDefinition) -> Inputs:

@@ -28,7 +28,7 @@ from formation.apps.updates.request import KIND, Asked, UpdateRequest
 from formation.client.backups.folders import state_folders
 from formation.client.images.login import find_login
 from formation.client.intents import claim_node, now_ms
-from formation.client.vm_request import check_trial_period
+from formation.client.vm_request import level_error
 from formation.compose.mapping.time_zone import local_zone
 from formation.core.app import AppRelease, Outcome, ServiceRelease, is_auxiliary, is_clone, release_in_use
 from formation.core.crypto.registry_login import ANONYMOUS, AppLogins, Credentials
@@ -273,8 +273,4 @@ def _check_version(session: AppSession) -> None:
     with suppress(NotFoundError):
         if session.api.fetch(LIST_WORKFLOWS, query={"owner": session.owner})["is_available"]:
             return
-    check_trial_period("unattended updates", Capability.WORKFLOWS.since, session.nodes())
-    raise ConflictError(
-        f"unattended updates need version {Capability.WORKFLOWS.since} on every node",
-        hint="upgrade the older nodes in formation node list, or leave updates off",
-    )
+    raise level_error("an unattended update", Capability.WORKFLOWS.since, session.nodes())

@@ -27,8 +27,8 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column
 from formation.cli.net.check import group
 from formation.cli.net.dns_credentials import read_credentials
-from formation.client.vm_request import check_trial_period, nodes_older_than
-from formation.core.errors import ConflictError, NotFoundError, UsageError
+from formation.client.vm_request import nodes_older_than, require_level
+from formation.core.errors import NotFoundError, UsageError
 from formation.core.model.ingress import Publication, choose_private, choose_redirect, publication_in, why_not_published
 from formation.releases import Capability
 
@@ -130,7 +130,7 @@ def publish(
         is_private=choose_private(asked=private, before=before),
     )
     if private:
-        _check_nodes(cli, Capability.PRIVATE_ROUTES, option="--private")
+        require_level("--private", Capability.PRIVATE_ROUTES.since, cli.client.fetch(LIST_NODES))
     cli.account.submit(ClaimMade(ttl_ms=0, note=publication_note(to)), f"ingress/{key}")
     if not cli.out.is_for_people:
         cli.out.record({"name": key, "to": name}, (), name="name")
@@ -277,15 +277,8 @@ def _redirects(cli: Cli, key: str, to: Publication, *, asked: bool | None, befor
     if not choose_redirect(key, to, asked=asked, before=before):
         return False
     if asked:
-        _check_nodes(cli, Capability.HTTPS_REDIRECT, option="--https-redirect")
+        require_level("--https-redirect", Capability.HTTPS_REDIRECT.since, cli.client.fetch(LIST_NODES))
     return asked or not nodes_older_than(Capability.HTTPS_REDIRECT.since, cli.client.fetch(LIST_NODES))
-
-
-def _check_nodes(cli: Cli, capability: Capability, *, option: str) -> None:
-    if older := nodes_older_than(capability.since, cli.client.fetch(LIST_NODES)):
-        check_trial_period(option, capability.since, cli.client.fetch(LIST_NODES))
-        message = f"{option} needs version {capability.since} on all nodes; older: {', '.join(older)}"
-        raise ConflictError(message, hint="upgrade those nodes, or leave the option out")
 
 
 def _find(cli: Cli, key: str) -> tuple[ShownPublication | None, IngressStatus]:

@@ -12,8 +12,8 @@ from formation.api.apps import LIST_WORKFLOWS
 from formation.api.node import LIST_NODES
 from formation.backup.target.drills import EVERY_S, EVERY_S_MAX, EVERY_S_MIN, KIND, DrillRequest, workflow_name
 from formation.client.intents import Account, now_ms
-from formation.client.vm_request import check_trial_period
-from formation.core.errors import ConflictError, NotFoundError, UsageError
+from formation.client.vm_request import level_error
+from formation.core.errors import NotFoundError, UsageError
 from formation.core.event.packing import pack, unpack
 from formation.core.event.workflows import WorkflowEnded, WorkflowStarted
 from formation.core.model.workload.workflow import Scope, Workflow
@@ -78,9 +78,7 @@ class DrillSchedule:
 
     def _check_available(self) -> None:
         if not self._is_available:
-            check_trial_period("restore drills", Capability.WORKFLOWS.since, self._account.api.fetch(LIST_NODES))
-            message = f"restore drills need version {Capability.WORKFLOWS.since} on all nodes"
-            raise ConflictError(message, hint="formation node list shows their versions")
+            raise level_error("a restore drill", Capability.WORKFLOWS.since, self._account.api.fetch(LIST_NODES))
 
     def _start(self, request: DrillRequest) -> WorkflowStarted:
         event = WorkflowStarted(

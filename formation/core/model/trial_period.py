@@ -108,7 +108,12 @@ def describe_older(name: str, advertised: str) -> str:
 def check_no_period_awaited(what: str, level: str, versions: Iterable[str]) -> None:
     """Raise `ConflictError` if `what` lacks its feature level only because of trial periods."""
     if period := awaited_period(level, versions):
-        raise ConflictError(
-            f"{what} must wait for {describe_period(period)}",
-            hint=f"{FINISH_COMMAND} ends it now; after that, the upgrade cannot be undone",
-        )
+        raise period_error(what, period)
+
+
+def period_error(what: str, period: TrialPeriod) -> ConflictError:
+    """Say that `what` waits for a trial period."""
+    return ConflictError(
+        f"{what} must wait for {describe_period(period)}",
+        hint=f"{FINISH_COMMAND} ends it now; after that, the upgrade cannot be undone",
+    )

@@ -26,7 +26,7 @@ from formation.apps.planning.steps import Target
 from formation.apps.planning.targets import event_of, target_of_release
 from formation.client.images.operations import describe_image
 from formation.client.images.session import ImageSession
-from formation.client.vm_request import check_trial_period
+from formation.client.vm_request import require_level
 from formation.compose.definition import AppDefinition, Location, Platforms, ServiceDefinition
 from formation.compose.graph import reachable
 from formation.compose.mapping import file_server
@@ -58,11 +58,8 @@ class Regroup:
             raise ConflictError(f"cannot regroup {session.name}: it is down", hint="deploy it first: formation up")
         if releases[-1].pending_services:
             raise ConflictError(f"cannot regroup {session.name}: it is only partly deployed", hint="complete it: formation up")
-        older = observed.nodes_without_app_vms
-        if older and not separates:
-            check_trial_period("an app VM", Capability.APP_VMS.since, session.nodes())
-            message = f"an app VM needs version {Capability.APP_VMS.since} on every node, but {older[0]} has an older one"
-            raise ConflictError(message, hint="upgrade it; formation node list shows the versions")
+        if not separates:
+            require_level("an app VM", Capability.APP_VMS.since, session.nodes())
         self._release = releases[-1]
         self._location = Location(Path(session.name), 0)
         self._before = {each.name: each for each in self._release.services}

@@ -69,5 +69,5 @@ async def test_a_cluster_with_an_older_node_refuses_before_it_changes_anything(p
         me.extension = {"updates": "apply"}
         me.write({"web": {"image": "web:2"}})
         for line in ("up", "app updates --mode notify"):
-            assert "need version 0.4.0 on every node" in await run(me, line, 6)
+            assert "needs version 0.4.0 on all nodes" in await run(me, line, 6)
         assert me.boots == []

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from formation.client.vm_request import check_trial_period, nodes_older_than
+from formation.client.vm_request import require_level
 from formation.core.errors import ConflictError
 from formation.core.model.trial_period import TrialRecord, advertised_version, record_at_start, running_version, trial_period_of
 from formation.releases import features_between, release_of
@@ -51,13 +51,14 @@ def test_the_period_at_a_start(advertised, stored, expected):
 
 def test_an_error_blames_the_period_unless_a_node_is_really_older():
     nodes = [{"name": "attic", "version": IN_PERIOD, "trial_period": {}}, {"name": "nas", "version": "0.5.0"}]
-    check_trial_period("clones", "0.4.0", nodes)
+    require_level("it", "0.4.0", nodes)
     with pytest.raises(ConflictError, match=r"it must wait for the trial period of version 0\.5\.0, which ends on 2027-01-16"):
-        check_trial_period("it", "0.5.0", nodes)
+        require_level("it", "0.5.0", nodes)
     nodes.append({"name": "pi", "version": "0.4.0"})
-    check_trial_period("it", "0.5.0", nodes)
+    with pytest.raises(ConflictError) as raised:
+        require_level("it", "0.5.0", nodes)
     held = "attic (in its trial period until 2027-01-16; formation upgrade --finish ends it)"
-    assert nodes_older_than("0.5.0", nodes) == ["pi", held]
+    assert raised.value.message == f"it needs version 0.5.0 on all nodes; older: pi, {held}"
 
 
 def test_each_feature_level_names_what_waits_for_it():
