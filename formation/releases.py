@@ -78,6 +78,7 @@ class Capability(Enum):
     PROJECT_FILES = "0.5.0", "A release keeps the files that it was made from."
     REMOTE_UPGRADES = "0.5.0", "A node installs a wheel that its operator sends through the cluster."
     SHORT_MESH_TTL = "0.5.0", "A node's DNS answers with mesh addresses expire after a second."
+    TRIAL_PERIODS = "0.5.0", "A client tells a node's trial period from the version that it runs."
 
     def __init__(self, since: str, _meaning: str) -> None:
         self.since = since

@@ -26,7 +26,7 @@ class ShownTrialPeriod(TypedDict):
     version: str
     """The release that the node runs."""
     previous: str
-    """The release to which it can go back, and with which its advertised `version` begins."""
+    """The release to which it can go back, and whose feature level it holds."""
     ends_on: str
     """The expected day in UTC, as YYYY-MM-DD. Only the time in which the node runs counts."""
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from formation.api.node import ShownNode
 from formation.api.records import VmRecordJson
 from formation.core.errors import ConflictError
-from formation.core.model.trial_period import awaited_period, describe_older, period_error
+from formation.core.model.trial_period import advertised_by, awaited_period, describe_older, period_error, trial_period_of
 from formation.releases import release_of
 
 if TYPE_CHECKING:
@@ -166,8 +166,8 @@ def random_name(image_name: str) -> str:
 
 def nodes_older_than(level: str, nodes: Iterable[ShownNode]) -> list[str]:
     """Name the members that keep the cluster below a feature level, for a message. Those in a trial period come last."""
-    older = sorted(_below(level, nodes), key=lambda node: ("trial_period" in node, node["name"]))
-    return [describe_older(node["name"], node["version"]) for node in older]
+    older = sorted(_below(level, nodes), key=lambda node: (bool(trial_period_of(advertised_by(node))), node["name"]))
+    return [describe_older(node["name"], advertised_by(node)) for node in older]
 
 
 def require_level(what: str, level: str, nodes: Iterable[ShownNode]) -> None:
@@ -179,7 +179,7 @@ def require_level(what: str, level: str, nodes: Iterable[ShownNode]) -> None:
 def level_error(what: str, level: str, nodes: Iterable[ShownNode]) -> ConflictError:
     """Say why `what`, a singular noun, lacks its feature level: only for a trial period, or because nodes are older."""
     older = _below(level, nodes)
-    if period := awaited_period(level, (node["version"] for node in older)):
+    if period := awaited_period(level, map(advertised_by, older)):
         return period_error(what, period)
     names = f"; older: {', '.join(nodes_older_than(level, older))}" if older else ""
     return ConflictError(
@@ -190,4 +190,4 @@ def level_error(what: str, level: str, nodes: Iterable[ShownNode]) -> ConflictEr
 
 def _below(level: str, nodes: Iterable[ShownNode]) -> list[ShownNode]:
     needed = release_of(level)
-    return [node for node in nodes if max(release_of(node["version"]), release_of(node.get("feature_level", ""))) < needed]
+    return [node for node in nodes if max(release_of(advertised_by(node)), release_of(node.get("feature_level", ""))) < needed]

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from formation import __version__
+from formation.client.vm_request import nodes_older_than
 from formation.core.errors import ConflictError, DeniedError
 from formation.core.event.apps import AppProjectKept
 from formation.core.files.formats import read_file
@@ -109,6 +110,14 @@ async def test_the_level_rises_when_the_period_is_over(tmp_path):
         assert "formation upgrade --finish" in raised.value.hint
         await nodes.holds_for(PERIOD_S)
         assert (nodes.periods(), nodes.oldest(0)) == ([], NEWEST_LEVEL)
+
+
+async def test_the_api_shows_the_version_that_runs(tmp_path):
+    async with cluster(tmp_path) as nodes:
+        await nodes.upgrade_all()
+        (node,) = (await nodes.client(0).get("/v1/nodes")).json()
+        assert (node["version"], node["trial_period"]["previous"]) == (__version__, PREVIOUS)
+        assert nodes_older_than(NEWEST_LEVEL, [node])
 
 
 async def test_no_period_if_the_setting_is_zero(tmp_path):

@@ -16,7 +16,7 @@ from formation.cli.framework.context import Cli
 from formation.cli.framework.output import Column, Format
 from formation.cli.framework.terminal_text import DataWriter
 from formation.cli.node.command import group
-from formation.core.model.trial_period import running_version
+from formation.core.model.trial_period import with_period_apart
 
 
 def _condition(node: ShownNode) -> str:
@@ -36,7 +36,7 @@ def _promised_cpus(node: ShownNode) -> str:
 NODE_COLUMNS: tuple[Column[ShownNode], ...] = (
     Column("NODE", lambda node: node["name"]),
     Column("STATE", _condition, style=lambda node: "green" if node["live"] else "red", released="IS"),
-    Column("VERSION", lambda node: running_version(node["version"])),
+    Column("VERSION", lambda node: node["version"]),
     Column("VMS", lambda node: str(node["vms"])),
     Column("CPUS", _promised_cpus, released_text=lambda node: _promised(node, "vcpus")),
     Column("MEMORY", lambda node: _promised(node, "memory_mib") + "MiB"),
@@ -58,8 +58,7 @@ def list_nodes(cli: Cli) -> None:
 
     CPUS and MEMORY show reserved and total capacity. ARCHITECTURE appears unless all nodes run amd64 VMs.
     """
-    nodes = cli.client.fetch(LIST_NODES)
-    nodes.sort(key=lambda node: node["name"])
+    nodes = sorted(map(with_period_apart, cli.client.fetch(LIST_NODES)), key=lambda node: node["name"])
     is_mixed = any("architecture" in node for node in nodes)
     columns = (*NODE_COLUMNS, _ARCHITECTURE) if is_mixed else NODE_COLUMNS
     cli.out.rows(nodes, columns, name="node_id", empty="No node has announced itself yet. See: formation status")
@@ -73,7 +72,7 @@ def show_node(
     """Show a node."""
     from formation.core.ids import pick_by_name_or_prefix
 
-    nodes = {each["node_id"]: each for each in cli.client.fetch(LIST_NODES)}
+    nodes = {each["node_id"]: with_period_apart(each) for each in cli.client.fetch(LIST_NODES)}
     known = [(node_id, each["name"]) for node_id, each in nodes.items()]
     # CSV had the state under the title `Is` in 0.1.0, and under `IS` in 0.2.0.
     fields = (*NODE_FIELDS, Column("Is", _condition)) if cli.out.format is Format.CSV else NODE_FIELDS

@@ -10,7 +10,14 @@ from formation.api.node import FINISH_TRIAL_PERIOD, LIST_NODES, ShownNode
 from formation.cli.framework.context import Cli
 from formation.core.errors import ConflictError, NotFoundError, UnavailableError
 from formation.core.files.formats import read_file
-from formation.core.model.trial_period import FILE_NAME, FINISH_COMMAND, TrialRecord, running_version, trial_period_of
+from formation.core.model.trial_period import (
+    FILE_NAME,
+    FINISH_COMMAND,
+    TrialRecord,
+    advertised_by,
+    running_version,
+    trial_period_of,
+)
 from formation.releases import features_between, release_of
 
 # The voters record the level within a second or two of the last advertisement.
@@ -21,7 +28,7 @@ _POLL_S = 0.2
 def describe_level(cli: Cli) -> None:
     """Print when the trial period ends, and which features wait for that or for older nodes."""
     nodes = cli.client.fetch(LIST_NODES)
-    if periods := [period for node in nodes if (period := trial_period_of(node["version"]))]:
+    if periods := [period for node in nodes if (period := trial_period_of(advertised_by(node)))]:
         last = max(periods, key=lambda period: period.ends_on)
         cli.out.line(
             f"The trial period of version {last.version} ends on {last.ends_on}. Until then, you can undo the upgrade."
@@ -90,7 +97,7 @@ def check_way_back(cli: Cli, version: str) -> None:
 
 def _level(nodes: Sequence[ShownNode]) -> str:
     """Return the newest release whose features the cluster can use."""
-    versions = (max(node["version"], node.get("feature_level", ""), key=release_of) for node in nodes)
+    versions = (max(advertised_by(node), node.get("feature_level", ""), key=release_of) for node in nodes)
     return min(versions, key=release_of, default=__version__).partition("+")[0]
 
 
@@ -107,7 +114,7 @@ def _holders(nodes: Sequence[ShownNode], failed: Mapping[str, str]) -> list[str]
     for node in nodes:
         if _is_older(node, nodes):
             holders.append(f"{node['name']} runs version {running_version(node['version'])}; upgrade it")
-        elif period := trial_period_of(node["version"]):
+        elif period := trial_period_of(advertised_by(node)):
             fix = "" if node["node_id"] in failed else f"; its owner can end that with {FINISH_COMMAND}"
             holders.append(f"{node['name']} is in its trial period until {period.ends_on}{fix}")
     return holders
@@ -118,7 +125,7 @@ def _settled_nodes(cli: Cli, ended: Sequence[str]) -> list[ShownNode]:
     deadline_s = time.monotonic() + LEVEL_WAIT_S
     while True:
         nodes = cli.client.fetch(LIST_NODES)
-        is_stale = any(node["node_id"] in ended and trial_period_of(node["version"]) for node in nodes)
+        is_stale = any(node["node_id"] in ended and trial_period_of(advertised_by(node)) for node in nodes)
         is_rising = bool(ended) and any(features_between(node.get("feature_level", ""), _level(nodes)) for node in nodes)
         if not (is_stale or is_rising) or time.monotonic() > deadline_s:
             return nodes

@@ -2,7 +2,8 @@
 
 A node in its trial period advertises its previous release, as in `0.4.0+trial.0.5.0.20270116`. Every release reads that as
 0.4.0, so no voter can raise the level, and no node or client uses a newer feature. That needs no replicated rule. The rest of
-the text is for people: the release that really runs, and the day on which the period is expected to end.
+the text is for people: the release that really runs, and the day on which the period is expected to end. The API
+shows the two apart.
 
 Rules: (1) the node's own advertisement shows that it was upgraded, however that was done, and also after an undo; (2) the
 period counts the time for which the node has run, because a clock can be wrong; (3) its end is stored before it is advertised.
@@ -15,10 +16,13 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import date
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from formation.core.errors import ConflictError
 from formation.releases import Capability, release_of
+
+if TYPE_CHECKING:
+    from formation.api.node import ShownNode, ShownTrialPeriod
 
 FILE_NAME = "trial-period.json"
 FINISH_COMMAND = "formation upgrade --finish"
@@ -63,6 +67,26 @@ def running_version(advertised: str) -> str:
 def advertised_version(record: TrialRecord, ends_on: date) -> str:
     """Return what a node in its trial period advertises."""
     return f"{record.oldest}+trial.{record.version}.{ends_on:%Y%m%d}"
+
+
+def show_period(name: str, advertised: str) -> ShownTrialPeriod | None:
+    """Return the API's form of the trial period that a node advertises, if any."""
+    if (period := trial_period_of(advertised)) is None:
+        return None
+    return {"node": name, "version": period.version, "previous": period.previous, "ends_on": period.ends_on}
+
+
+def with_period_apart(node: ShownNode) -> ShownNode:
+    """Return a node with the version that it really runs. Older releases list it with the advertised one."""
+    period = show_period(node["name"], node["version"])
+    return {**node, "version": period["version"], "trial_period": period} if period else node
+
+
+def advertised_by(node: ShownNode) -> str:
+    """Return the version of a listed node that counts for the feature level."""
+    if (period := node.get("trial_period")) is None:
+        return node["version"]
+    return f"{period['previous']}+trial.{period['version']}.{period['ends_on'].replace('-', '')}"
 
 
 def record_at_start(without_trial: TrialRecord, *, stored: TrialRecord | None, advertised: str | None) -> TrialRecord:

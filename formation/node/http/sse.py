@@ -12,7 +12,8 @@ from typing import Any
 
 from formation.api.events import EventGap, ShownEvent
 from formation.core.clock import hlc_ms
-from formation.core.event import EVENT_BY_VERB, event_fields
+from formation.core.event import EVENT_BY_VERB, Event, NodeAdvertised, event_fields
+from formation.core.model.trial_period import running_version
 from formation.state.service import Change, Cursor, Gap
 
 KEEP_ALIVE_S = 10.0
@@ -40,8 +41,13 @@ def change_json(change: Change, feed_id: str) -> ShownEvent:
         "trace_id": change.trace_id,
         "op": f"{change.lane.hex()}-{change.seq}-{change.index}" if change.lane else "",
         "void": change.void,
-        "fields": json_fields(event_fields(change.event)) if change.event is not None else {},
+        "fields": _shown_fields(change.event) if change.event is not None else {},
     }
+
+
+def _shown_fields(event: Event) -> dict[str, Any]:
+    fields: dict[str, Any] = json_fields(event_fields(event))
+    return fields | {"version": running_version(event.version)} if isinstance(event, NodeAdvertised) else fields
 
 
 def json_fields(value: Any) -> Any:

@@ -7,8 +7,10 @@ from typing import Any
 
 import msgspec
 
+from formation.api.node import ShownNode
+from formation.core.model.trial_period import advertised_by
 from formation.core.model.workload.guest import GuestOptions
-from formation.releases import Capability
+from formation.releases import Capability, release_of
 
 VERSION_HEADER = "Formation-Version"
 _GROWTH_FIELDS = ("is_growing", "is_root_growing")
@@ -37,6 +39,16 @@ def for_client(answer: Any, version: str) -> Any:
     if Capability.APP_VMS.is_in(version):
         return answer
     return _without(answer, _is_after_0_3 if Capability.SIZING.is_in(version) else _is_after_0_2)
+
+
+def node_for_client(node: ShownNode, version: str) -> ShownNode:
+    """Keep a client that knows no trial period from using those of its features that the period holds back.
+
+    It chooses them by the nodes' `version`, so it gets the advertised one. `version` is empty if the client sent none.
+    """
+    advertised = advertised_by(node)
+    is_held = Capability.TRIAL_PERIODS.is_absent_from(version) and release_of(advertised) < release_of(version)
+    return {**node, "version": advertised} if is_held else node
 
 
 def _without(value: Any, is_later: Callable[[Mapping[str, Any], str], bool]) -> Any:

@@ -6,9 +6,9 @@ from collections import Counter
 
 import msgspec
 
-from formation.api.node import ShownNode, ShownTrialPeriod, Sight, Tolerance
+from formation.api.node import ShownNode, Sight, Tolerance
 from formation.core.ids import NodeId
-from formation.core.model.trial_period import trial_period_of
+from formation.core.model.trial_period import with_period_apart
 from formation.core.spec import NodeRecord
 from formation.core.spec.architectures import offered_architecture
 from formation.core.spec.containers import without_containers
@@ -34,17 +34,8 @@ def show_node(local: LocalNode, reservations: Reservations, record: NodeRecord) 
     if record.hypervisor and local.has_other_architectures():
         shown["architecture"] = offered_architecture(record.labels)
     shown["feature_level"] = local.state.view.proven_level()
-    if period := show_trial_period(record):
-        shown["trial_period"] = period
     shown["promised"] = msgspec.to_builtins(reservations.promises().get(record.node_id, NOTHING))
-    return shown
-
-
-def show_trial_period(record: NodeRecord) -> ShownTrialPeriod | None:
-    """Return the trial period that a node advertises, if any."""
-    if (period := trial_period_of(record.version)) is None:
-        return None
-    return {"node": record.name, "version": period.version, "previous": period.previous, "ends_on": period.ends_on}
+    return with_period_apart(shown)
 
 
 def committee_tolerance(local: LocalNode, survey: Survey) -> Tolerance:

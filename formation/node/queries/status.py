@@ -12,10 +12,11 @@ import trio
 from formation import __version__
 from formation.api.home_address import ShownHomeAddress
 from formation.api.node import Host, Status, Trouble
+from formation.core.model.trial_period import show_period
 from formation.core.quorum import byzantine_count_max, offline_count_max
 from formation.node.queries.drills import list_drills
 from formation.node.queries.local import LocalNode
-from formation.node.queries.members import committee_tolerance, show_trial_period, stranded_vms, voters_in_sight
+from formation.node.queries.members import committee_tolerance, stranded_vms, voters_in_sight
 from formation.node.queries.probes.survey import Survey
 from formation.node.queries.sole_backups import sole_backups
 from formation.node.queries.vms import VmViews
@@ -93,6 +94,6 @@ class StatusReport:
             "sole_backups": sole_backups(local.state.view, local.node_id, is_live=local.liveness.is_live),
             "drills": list_drills(local, viewer),
             "home_addresses": self.home_addresses(viewer),
-            "trial_periods": [period for node in local.state.view.nodes() if (period := show_trial_period(node))],
+            "trial_periods": [period for node in local.state.view.nodes() if (period := show_period(node.name, node.version))],
             "warnings": self.warnings(viewer),
         }

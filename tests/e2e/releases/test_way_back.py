@@ -89,6 +89,9 @@ def test_an_upgrade_is_undone_and_then_finished(home, url, tmp_path, capsys, ver
     upgrade(home)
     assert f"trial period of {__version__} on home until " in home("status").stdout
     assert home("node", "list", "--columns", "version").stdout.split()[-1] == __version__
+    assert home.json("node", "list")[0]["version"] == __version__
+    with released:
+        assert home.json("node", "list")[0]["version"] == __version__
     describe_level(cli)
     described = capsys.readouterr().out
     assert all(text in described for text in ("ends on 20", "up --on-host", "formation upgrade --finish"))

@@ -22,7 +22,7 @@ from formation.client.backups.folders import folder_choices, folder_kinds, measu
 from formation.client.vm_request import nodes_older_than
 from formation.compose.definition import AppDefinition, HostFolder, ServiceDefinition
 from formation.compose.mapping.known_images import is_database
-from formation.core.model.trial_period import FINISH_COMMAND, awaited_period, describe_period
+from formation.core.model.trial_period import FINISH_COMMAND, advertised_by, awaited_period, describe_period
 from formation.core.share import folder_share_name
 from formation.core.spec.mirrors import GUESSED_STATE_SIZE_MAX_BYTES, FolderKind, mirror_of, written_host_paths
 from formation.core.units import format_names, format_size
@@ -100,7 +100,7 @@ def plan_kinds(
         return KindPlan(has_mirror=had_mirror)
     if nodes_older_than(Capability.MIRRORS.since, session.nodes()):
         when = f"once all nodes have version {Capability.MIRRORS.since}"
-        if period := awaited_period(Capability.MIRRORS.since, (node["version"] for node in session.nodes())):
+        if period := awaited_period(Capability.MIRRORS.since, map(advertised_by, session.nodes())):
             when = f"after {describe_period(period)}; {FINISH_COMMAND} ends it now"
         note = f"state in host folders is protected like a volume {when}"
         return KindPlan(has_mirror=had_mirror, notes=(note,))

@@ -9,6 +9,7 @@ from formation.api.node import ShownNode
 from formation.apps.planning.observed import Observed
 from formation.compose.definition import AppDefinition
 from formation.core.app import Route, ServiceRelease
+from formation.core.model.trial_period import advertised_by
 from formation.core.spec import LOCAL_MESH_LABELS, VmSpec
 from formation.core.spec.lan import lan_options
 from formation.core.spec.layout import options_of
@@ -38,7 +39,7 @@ def visitor_notes(
     is_relayed |= bool(spec.sleep_after_s and spec.publish)
     for node in nodes:
         has_mesh = node.get("mesh") is not None or LOCAL_MESH_LABELS.items() <= node["labels"].items()
-        if Capability.VISITORS.is_absent_from(node["version"]):
+        if Capability.VISITORS.is_absent_from(advertised_by(node)):
             if is_relayed or (len(nodes) > 1 and any(port.host_port for port in spec.publish)):
                 yield f"until {node['name']} is upgraded, a visitor who is forwarded by it or to it {_PRIVATE}"
         elif is_relayed and node["name"] in hosts and not has_mesh:

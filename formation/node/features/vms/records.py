@@ -20,6 +20,7 @@ from formation.core.spec.containers import enclosing_vm_id
 from formation.core.spec.legacy import to_older_form
 from formation.net.dns.zone import Zone
 from formation.node.http.route import CLIENT_VERSION_HINT, ApiRoute, RouteRequest, json_route
+from formation.node.legacy.older_clients import node_for_client
 from formation.node.legacy.older_steps import OlderSteps
 from formation.node.legacy.separate_view import separate_view
 from formation.node.queries.local import LocalNode
@@ -68,9 +69,10 @@ class RecordsApi:
             ),
         )
 
-    async def get_nodes(self, _: RouteRequest) -> list[ShownNode]:
+    async def get_nodes(self, request: RouteRequest) -> list[ShownNode]:
         """List the nodes that have advertised themselves."""
-        return [show_node(self._local, self._reservations, record) for record in self._local.state.view.nodes()]
+        nodes = (show_node(self._local, self._reservations, record) for record in self._local.state.view.nodes())
+        return [node_for_client(node, request.client_version) for node in nodes]
 
     async def get_accounts(self, _: RouteRequest) -> list[AccountRecordJson]:
         """List the registered accounts."""

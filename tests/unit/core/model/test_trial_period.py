@@ -8,7 +8,16 @@ from hypothesis import strategies as st
 
 from formation.client.vm_request import require_level
 from formation.core.errors import ConflictError
-from formation.core.model.trial_period import TrialRecord, advertised_version, record_at_start, running_version, trial_period_of
+from formation.core.model.trial_period import (
+    TrialRecord,
+    advertised_by,
+    advertised_version,
+    record_at_start,
+    running_version,
+    trial_period_of,
+    with_period_apart,
+)
+from formation.node.legacy.older_clients import node_for_client
 from formation.releases import features_between, release_of
 from formation.state.machine.cluster.features import RECORDED_LEVELS
 
@@ -49,8 +58,22 @@ def test_the_period_at_a_start(advertised, stored, expected):
     assert record_at_start(NONE, stored=stored, advertised=advertised) == expected
 
 
-def test_an_error_blames_the_period_unless_a_node_is_really_older():
-    nodes = [{"name": "attic", "version": IN_PERIOD, "trial_period": {}}, {"name": "nas", "version": "0.5.0"}]
+def test_a_listed_node_has_its_period_apart():
+    node = with_period_apart({"name": "attic", "version": IN_PERIOD})
+    period = {"node": "attic", "version": "0.5.0", "previous": "0.4.0", "ends_on": "2027-01-16"}
+    assert node == with_period_apart(node) == {"name": "attic", "version": "0.5.0", "trial_period": period}
+    assert advertised_by(node) == IN_PERIOD
+
+
+def test_only_a_client_that_would_use_a_held_feature_gets_the_advertised_version():
+    node = with_period_apart({"name": "attic", "version": "0.3.0+trial.0.5.0.20270116"})
+    seen = {client: node_for_client(node, client)["version"] for client in ("", "0.3.0", "0.4.0", "0.5.0")}
+    assert seen == {"": "0.5.0", "0.3.0": "0.5.0", "0.4.0": advertised_by(node), "0.5.0": "0.5.0"}
+
+
+@pytest.mark.parametrize("listed", [with_period_apart, dict], ids=["by today's node", "by an older node"])
+def test_an_error_blames_the_period_unless_a_node_is_really_older(listed):
+    nodes = [listed({"name": "attic", "version": IN_PERIOD}), {"name": "nas", "version": "0.5.0"}]
     require_level("it", "0.4.0", nodes)
     with pytest.raises(ConflictError, match=r"it must wait for the trial period of version 0\.5\.0, which ends on 2027-01-16"):
         require_level("it", "0.5.0", nodes)

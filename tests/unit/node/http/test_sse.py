@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 
-from formation.core.event import RecordKind, Topic, VmClaimed
+from formation.core.event import NodeAdvertised, RecordKind, Topic, VmClaimed
+from formation.core.spec import Resources
 from formation.node.http.sse import change_json, sse_change, sse_cursor, sse_gap
 from formation.state.service import Change, Cursor, Gap, Level
 
@@ -28,6 +29,14 @@ def change(**changes: Any) -> Change:
         "void": "",
     }
     return Change(**(fields | changes))
+
+
+def test_an_advertisement_has_the_version_that_runs() -> None:
+    fields = {"name": "attic", "addresses": (), "public_address": "", "hypervisor": ""}
+    event = NodeAdvertised(
+        **fields, capacity=Resources(vcpus=1, memory_mib=1, disk_gib=1), version="0.4.0+trial.0.5.0.20270116"
+    )
+    assert change_json(change(event=event), FEED)["fields"]["version"] == "0.5.0"
 
 
 def test_a_change_as_json() -> None:

@@ -112,10 +112,6 @@ export function nodePanel(model) {
   );
 }
 
-function runningVersion(node) {
-  return node.trial_period?.version ?? node.version;
-}
-
 function nodeRow(node) {
   const { tone, text } = nodeState(node);
   const { promised, capacity } = node;
@@ -126,7 +122,7 @@ function nodeRow(node) {
     h("td.figure", null, gauge(promised.memory_mib, capacity.memory_mib, mib)),
     h("td.figure.wide", null, gauge(promised.disk_gib, capacity.disk_gib, (gib) => mib(gib * 1024))),
     h("td.wide", null, cut(node.hypervisor || "none", 20)),
-    h("td.wide.figure", null, cut(runningVersion(node), 12)),
+    h("td.wide.figure", null, cut(node.version, 12)),
   ]);
 }
 
@@ -242,7 +238,7 @@ export function nodePage(model, id) {
             ["Public address", node.public_address || "–"],
             ["Addresses", node.addresses.map((address) => h("span.mono.line", null, address))],
             ["Labels", Object.entries(node.labels).map(([name, value]) => h("span.mono.line", null, `${name}=${value}`))],
-            ["Version", node.trial_period ? `${runningVersion(node)}, in its trial period until ${node.trial_period.ends_on}` : node.version],
+            ["Version", node.trial_period ? `${node.version}, in its trial period until ${node.trial_period.ends_on}` : node.version],
           ]),
         ),
       ]),
