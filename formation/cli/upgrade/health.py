@@ -45,14 +45,14 @@ class Health:
     """Each is a VM's id, and its TCP port in the guest."""
     closed_ports: Mapping[tuple[str, int], str] = field(default_factory=dict)
     failures: Mapping[str, str] = field(default_factory=dict)
-    """The failed checks of `doctor`, and the failed tasks, by name."""
+    """The failed checks of `doctor`, and the failed tasks, by name; empty unless `examine` has added them."""
 
 
 def observe(cli: Cli) -> Health:
     """Ask the node, and connect to its VMs' ports. Raises FormationError."""
     client = replace(cli).own_client
     try:
-        status, vms, findings = client.fetch(GET_STATUS), client.fetch(LIST_VMS), client.fetch(RUN_DOCTOR)
+        status, vms = client.fetch(GET_STATUS), client.fetch(LIST_VMS)
     finally:
         client.close()
     wanted = [vm for vm in vms if _should_run(vm)]
@@ -60,7 +60,6 @@ def observe(cli: Cli) -> Health:
     awake = [vm for vm in own if _is_serving(vm) and not vm["status"].get("is_asleep")]
     ports = {key: endpoint for vm in own for key, endpoint in _tcp_ports(vm).items()}
     open_ports = frozenset(key for key, endpoint in ports.items() if _accepts(*endpoint[:2]))
-    failures = {each["name"]: each["text"] for each in findings if each["mark"] == "fail" or each["name"] == _TASKS}
     return Health(
         version=status["node"]["version"],
         uptime_s=status["node"]["uptime_s"],
@@ -77,14 +76,24 @@ def observe(cli: Cli) -> Health:
         closed_ports={
             key: f"port {port} of {name} is closed" for key, (_, port, name) in ports.items() if key not in open_ports
         },
-        failures=failures,
     )
 
 
+def examine(cli: Cli, observed: Health) -> Health:
+    """Add the result of `doctor`, which starts programs and tests the network. Raises FormationError."""
+    client = replace(cli).own_client
+    try:
+        findings = client.fetch(RUN_DOCTOR)
+    finally:
+        client.close()
+    failures = {each["name"]: each["text"] for each in findings if each["mark"] == "fail" or each["name"] == _TASKS}
+    return replace(observed, failures=failures)
+
+
 def baseline(cli: Cli) -> Health:
-    """Like `observe`, for a node that may be down before its upgrade."""
+    """Return the whole health of a node that may be down before its upgrade."""
     with suppress(FormationError):
-        return observe(cli)
+        return examine(cli, observe(cli))
     return Health()
 
 
@@ -110,23 +119,26 @@ def watch(
 ) -> str:
     """Wait until the node has been as good as before for `stable_s`. Return why it has not; empty if it has.
 
+    `doctor` runs only at the end of that time. It still shows the tasks that have failed earlier.
+
     Args:
       wrong_program: says what is wrong if the responding process is not the expected version.
     """
     deadline_s, good_since_s, uptime_s = time.monotonic() + timeout_s, None, 0.0
     while not runner.has_failed():
+        is_last = good_since_s is not None and time.monotonic() - good_since_s >= stable_s
         try:
-            after = observe(cli)
+            after = examine(cli, observe(cli)) if is_last else observe(cli)
         except FormationError as error:
             problems = [f"the node does not respond ({error.message})"]
         else:
             if reason := wrong_program() or ("the node has restarted by itself" if after.uptime_s < uptime_s else ""):
                 return reason
             problems, uptime_s = regressions(before, after), after.uptime_s
+        if is_last and not problems:
+            return ""
         now_s = time.monotonic()
         good_since_s = None if problems else good_since_s or now_s
-        if good_since_s is not None and now_s - good_since_s >= stable_s:
-            return ""
         if problems and now_s > deadline_s:
             return f"after {format_duration(timeout_s)}, {'; '.join(problems[:_NAMED_COUNT_MAX])}"
         time.sleep(_POLL_S)

@@ -14,12 +14,13 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
+from formation.api.node import GET_STATUS
 from formation.cli.framework.confirm import is_confirmed
 from formation.cli.framework.context import Cli
 from formation.cli.service import plan
 from formation.cli.service.closing_ports import warn_of_restart
 from formation.cli.service.runner import Runner, find_runner, own_socket
-from formation.cli.upgrade.health import Health, baseline
+from formation.cli.upgrade.health import baseline
 from formation.cli.upgrade.level import check_way_back
 from formation.cli.upgrade.rehearsal import rehearse
 from formation.cli.upgrade.switch import Switch, restore_units
@@ -100,9 +101,9 @@ class Machine:
           restarts_unchanged: also restart a node that has this version, but does not run from its copy.
         """
         with self._locked():
-            runner, before = find_runner(self.cli, self.installation.launcher), baseline(self.cli)
+            runner = find_runner(self.cli, self.installation.launcher)
             new = self._copy_of(wheel)
-            old = self._running_copy(new, before) if runner else self.installation.copy()
+            old = self._running_copy(new) if runner else self.installation.copy()
             self._note_origin()
             pid = plan.running_node(self.cli)
             if old == new and not (restarts_unchanged and pid and not new.runs(pid)):
@@ -172,12 +173,12 @@ class Machine:
                 origin = msgspec.structs.replace(origin, taken_digest=self.origin_wheel.identity.digest)
         self.installation.note_origin(origin)
 
-    def _running_copy(self, new: Copy, before: Health) -> Copy | None:
+    def _running_copy(self, new: Copy) -> Copy | None:
         """Return the version to switch back to. A node that has run from its origin until now needs a copy of that code."""
         if current := self.installation.copy():
             return current
         try:
-            return self._copy_of(self._running_wheel(before))
+            return self._copy_of(self._running_wheel())
         except FormationError as error:
             problem = f"there is no way back if {new.identity.label} fails: {error.message}"
             refusal = UsageError(problem, hint=f"{error.hint}; --yes upgrades anyway")
@@ -187,14 +188,19 @@ class Machine:
                 raise InterruptedByUserError("the upgrade was cancelled", hint=error.hint) from None
             return None
 
-    def _running_wheel(self, before: Health) -> Wheel:
-        clone, started_s = self.origin.clone, time.time() - before.uptime_s
-        if clone and before.version and (commit := git.earlier_commit(Path(clone), before.version, at_s=started_s)):
+    def _running_wheel(self) -> Wheel:
+        try:
+            node = replace(self.cli).own_client.fetch(GET_STATUS)["node"]
+        except FormationError:
+            # A node that is down would start with the origin's code.
+            return self.origin_wheel
+        clone, version = self.origin.clone, node["version"]
+        if clone and (commit := git.earlier_commit(Path(clone), version, at_s=time.time() - node["uptime_s"])):
             return self.builder.wheel_of(clone, commit)
-        if before.version and before.version != self.origin_wheel.identity.version:
+        if version != self.origin_wheel.identity.version:
             raise ConflictError(
-                f"the files of the running version {before.version} have been replaced",
-                hint=f"to have a way back, first run formation upgrade URL --tag TAG for version {before.version}",
+                f"the files of the running version {version} have been replaced",
+                hint=f"to have a way back, first run formation upgrade URL --tag TAG for version {version}",
             )
         return self.origin_wheel
 

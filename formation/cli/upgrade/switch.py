@@ -27,8 +27,8 @@ from formation.packaging.location import CURRENT
 from formation.packaging.manager import Manager
 from formation.packaging.units import UNITS
 
-# The old version has proved itself, so its first good result is enough.
-_OLD_STABLE_S = 0.0
+# The old version has proved itself, so this only spaces out the runs of `doctor`.
+_OLD_STABLE_S = 3.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
