@@ -5,7 +5,7 @@
     current, previous   links to the version in use, and to the one that `--undo` returns to
     candidate           a link to the version that is being checked; it counts only while `lock` is held
     origin              a link to the environment that the installation was made from, whose `formation` runs `current`
-    origin.json         the clone of that environment, and the digest of the code that was last taken from it
+    origin.json         the clone of that environment, and the digest of its code at the last upgrade
     last-upgrade.json   the record of the latest switch
 
 Replacing `current` is the only step that makes a version permanent. It comes after all checks, so nothing has to run after a
@@ -92,8 +92,8 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
 
     prefix: str
     clone: str = ""
-    taken_digest: str = ""
-    """Its code when a copy was last made from it."""
+    seen_digest: str = ""
+    """Its code at the last upgrade, from whichever source. `node install` takes that code only if it has changed since."""
 
 
 class UpgradeRecord(msgspec.Struct, frozen=True, kw_only=True):

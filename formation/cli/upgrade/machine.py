@@ -29,7 +29,8 @@ from formation.packaging.installation import PREVIOUS, Copy, Installation, Origi
 from formation.packaging.location import CURRENT, MODULE_ARGUMENTS
 from formation.packaging.manager import Manager
 from formation.packaging.versions import git
-from formation.packaging.versions.builder import Builder, own_origin
+from formation.packaging.versions.builder import Builder
+from formation.packaging.versions.origin import code_digest, own_origin
 from formation.packaging.versions.programs import run
 from formation.packaging.versions.wheel import Wheel
 from formation.releases import release_of
@@ -70,12 +71,13 @@ class Machine:
         return self.builder.wheel_of_origin(self.origin)
 
     def new_origin_wheel(self) -> Wheel | None:
-        """Return the origin's code if the machine has no version, or the user has changed that code since it was installed."""
+        """Return the origin's code if the machine has no version, or the user has changed that code since the last upgrade."""
         if self.installation.copy() is None:
             return self.origin_wheel
+        if code_digest(self.origin) == self.origin.seen_digest:
+            return None
         try:
-            is_taken = self.origin_wheel.identity.digest == self.origin.taken_digest
-            return None if is_taken or self._is_origin_behind() else self.origin_wheel
+            return None if self._is_origin_behind() else self.origin_wheel
         except NotFoundError:
             # The installed version does not need its clone.
             return None
@@ -104,7 +106,7 @@ class Machine:
             runner = find_runner(self.cli, self.installation.launcher)
             new = self._copy_of(wheel)
             old = self._running_copy(new) if runner else self.installation.copy()
-            self._note_origin()
+            self.installation.note_origin(msgspec.structs.replace(self.origin, seen_digest=code_digest(self.origin)))
             pid = plan.running_node(self.cli)
             if old == new and not (restarts_unchanged and pid and not new.runs(pid)):
                 self.installation.make_current(new)
@@ -164,14 +166,6 @@ class Machine:
         if current and current.identity == copy.identity and current != copy:
             self.cli.out.remark(f"Installed {copy.identity.label} again, because its files or its Python have changed.")
         return copy
-
-    def _note_origin(self) -> None:
-        """`node install` upgrades only if the origin's code has changed since this moment."""
-        origin = self.origin
-        if "origin_wheel" in vars(self) or not origin.taken_digest:
-            with suppress(FormationError):
-                origin = msgspec.structs.replace(origin, taken_digest=self.origin_wheel.identity.digest)
-        self.installation.note_origin(origin)
 
     def _running_copy(self, new: Copy) -> Copy | None:
         """Return the version to switch back to. A node that has run from its origin until now needs a copy of that code."""

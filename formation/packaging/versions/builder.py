@@ -8,7 +8,6 @@ import os
 import platform
 import shlex
 import shutil
-import sys
 import zipfile
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -32,21 +31,14 @@ from formation.packaging.versions.environment import (
     read_pins,
     site_packages,
 )
+from formation.packaging.versions.origin import PACKAGE
 from formation.packaging.versions.programs import SPACE_HINT, run
 from formation.packaging.versions.wheel import LOCK_MEMBER, Wheel
 
-_PACKAGE = Path(__file__).parents[2]
 _BACKEND = "hatchling"
 # A copy takes 250 MiB, and the node needs space on the same disk in most homes.
 FREE_MIN_BYTES = 768 * 1024 * 1024
 _BROKEN_HINT = "this version is broken; nothing has changed"
-
-
-def own_origin() -> Origin | None:
-    """Return what this process runs from; None if that is a copy."""
-    if Installation.of_process() is not None:
-        return None
-    return Origin(prefix=sys.prefix, clone=str(_PACKAGE.parent) if (_PACKAGE.parent / LOCK_FILE).exists() else "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,8 +163,8 @@ class Builder:
 
 
 def _own_lock() -> str:
-    shipped = _PACKAGE.parent / LOCK_MEMBER
-    return (shipped if shipped.exists() else _PACKAGE.parent / LOCK_FILE).read_text()
+    shipped = PACKAGE.parent / LOCK_MEMBER
+    return (shipped if shipped.exists() else PACKAGE.parent / LOCK_FILE).read_text()
 
 
 def _check_python(wheel: Wheel) -> None:

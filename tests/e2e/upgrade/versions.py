@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from formation import __version__
-from formation.packaging.versions.builder import Builder, own_origin
+from formation.packaging.versions.builder import Builder
+from formation.packaging.versions.origin import own_origin
 
 _READY = '        supervisor.notify("READY=1")\n'
 _SERVE = "    node.faults.collect_everywhere()\n"
