@@ -159,7 +159,7 @@ class _Rollout:
             try:
                 now = survey(self.cli, has_local=self.upgrade_local is not None)
                 height = now.height if height is None else height
-                reason = (after and self._lag_of(after, now, height=height)) or self._new_risk(machine, now)
+                reason = self._reason_to_wait(machine, now, after=after, height=height)
             except UnavailableError as error:
                 reason = error.message
             if not reason:
@@ -173,23 +173,24 @@ class _Rollout:
                 self._say(f"Waiting: {(shown := reason)}")
             time.sleep(POLL_S)
 
+    def _reason_to_wait(self, machine: Machine, now: Cluster, *, after: Machine | None, height: int) -> str:
+        online = {each.node_id: each for each in now.machines if each.is_online}
+        if offline := [each.name for each in (after, machine) if each and each.node_id not in online]:
+            return f"{offline[0]} is offline"
+        lag = self._lag_of(online[after.node_id], now, height=height) if after else ""
+        return lag or self._new_risk(online[machine.node_id], now)
+
     def _lag_of(self, machine: Machine, now: Cluster, *, height: int) -> str:
-        current = next((each for each in now.machines if each.node_id == machine.node_id and each.is_online), None)
-        if current is None:
-            return f"{machine.name} is offline"
         if self.cluster.has_quorum and not now.has_quorum:
             return "the cluster has no quorum"
-        if Capability.REMOTE_UPGRADES.is_absent_from(current.version):
+        if Capability.REMOTE_UPGRADES.is_absent_from(machine.version):
             return ""
         state = self.cli.own_client.fetch(GET_STATUS)["state"] if machine.is_connected else read_report(self.cli, machine)
         has_caught_up = state["is_level"] and state["height"] >= height and state["has_quorum"] >= self.cluster.has_quorum
         return "" if has_caught_up else f"{machine.name} has not caught up with the cluster"
 
     def _new_risk(self, machine: Machine, now: Cluster) -> str:
-        current = next((each for each in now.machines if each.node_id == machine.node_id and each.is_online), None)
-        if current is None:
-            return f"{machine.name} is offline"
-        risk = risk_of(now, current)
+        risk = risk_of(now, machine)
         if risk.is_within(risk_of(self.cluster, machine)):
             return ""
         return f"more depends on {machine.name} than the plan has said. {' '.join(describe_risk(now, risk))}"
