@@ -152,7 +152,8 @@ class ProcessRunner:
                 command=(str(launcher), *words[words.index("node") :]),
                 environment=plan.environment_of(pid),
                 inheritance=Inheritance.of(pid),
-                directory=directory if os.path.isdir(directory) else "/",
+                # After su, the node may be in a directory that its user cannot enter.
+                directory=directory if os.access(directory, os.X_OK) else "/",
                 outputs=[_open_output(pid, fd, data_dir / "node.log") for fd in (1, 2)],
                 is_supervised=parent in _SUPERVISORS,
                 lock=data_dir / "lock",

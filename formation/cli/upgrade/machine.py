@@ -239,7 +239,7 @@ class Machine:
         if not plan.has_service(self.cli):
             return
         command = (*program, "node", "install", "--units-only", *plan.config_options(self.cli))
-        run(*command, what="cannot write the service's units", hint="see formation node install --dry-run", cwd=Path())
+        run(*command, what="cannot write the service's units", hint="see formation node install --dry-run", cwd=None)
 
 
 @contextmanager
@@ -257,4 +257,4 @@ def check_version(cli: Cli, program: Sequence[str], label: str) -> None:
     cli.out.remark(f"Opening a copy of the node's state with {label}.")
     hint = "the node still runs as before; formation doctor checks the original"
     for words, what in ((("node", "--check"), "open the node's state"), (("upgrade", "--status"), "run formation upgrade")):
-        run(*program, *words, *plan.config_options(cli), what=f"{label} cannot {what}", hint=hint, cwd=Path())
+        run(*program, *words, *plan.config_options(cli), what=f"{label} cannot {what}", hint=hint, cwd=None)

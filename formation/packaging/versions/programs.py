@@ -15,18 +15,23 @@ from formation.packaging.location import isolated
 TIMEOUT_S = 30 * 60
 # The cause is at the end of the output.
 _SHOWN_LINE_COUNT = 8
+_ROOT = Path("/")
 SPACE_HINT = "free some space; if the temporary directory is too small, set TMPDIR to another"
 
 
-def run(*command: str | Path, what: str, hint: str, cwd: Path | None = None, env: Mapping[str, str] | None = None) -> str:
-    """Run a program and return its output. Raises HostError, whose message begins with `what`."""
+def run(*command: str | Path, what: str, hint: str, cwd: Path | None = _ROOT, env: Mapping[str, str] | None = None) -> str:
+    """Run a program and return its output. Raises HostError, whose message begins with `what`.
+
+    Args:
+      cwd: None keeps this process's directory, which under sudo or su the user may be unable to enter again.
+    """
     try:
         done = subprocess.run(
             command,
             stdin=subprocess.DEVNULL,
             capture_output=True,
             errors="replace",
-            cwd=cwd or "/",
+            cwd=cwd,
             env=isolated(os.environ) | dict(env or {}),
             timeout=TIMEOUT_S,
             check=False,
