@@ -172,7 +172,8 @@ class Machine:
         if current := self.installation.copy():
             return current
         try:
-            return self._copy_of(self._running_wheel())
+            wheel = self._running_wheel()
+            return new if wheel.identity == new.identity else self._copy_of(wheel)
         except FormationError as error:
             problem = f"there is no way back if {new.identity.label} fails: {error.message}"
             refusal = UsageError(problem, hint=f"{error.hint}; --yes upgrades anyway")
@@ -199,13 +200,14 @@ class Machine:
         return self.origin_wheel
 
     def _switch(self, runner: Runner | None, old: Copy | None, new: Copy) -> None:
-        if old is not None:
+        has_way_back = old not in (None, new)
+        if old is not None and has_way_back:
             self._make_current(old)
         self._check_state(old, new)
-        if runner is not None and old is None and new.can_upgrade:
+        if runner is not None and not has_way_back and new.can_upgrade:
             # Nothing could take over from a version that fails, so the running node stays until this one has proved itself.
             rehearse(self.cli, new, timeout_s=self.timeout_s)
-        if old is None or runner is None:
+        if runner is None or not has_way_back:
             self._make_current(new)
             self.installation.keep_as_previous(old, new)
         if runner is None:

@@ -74,7 +74,7 @@ def test_a_user_upgrades_fails_and_goes_back(user: User, tmp_path: Path) -> None
         os.chown(versions.edited(wheel, edits, user.home / f"{name}.whl"), as_user.USER, as_user.USER)
     user.type('"$@" init; "$@" node >~/node.log 2>&1 & "$@" status --wait 3m && "$@" value put first kept')
 
-    user.type('"$@" upgrade')
+    assert "on a scratch node" in user.type('"$@" upgrade 2>&1')
     user.check(__version__)
     assert "again, and has passed the same check" in user.type('"$@" upgrade ~/broken.whl', fails=True)
     user.check(__version__)
