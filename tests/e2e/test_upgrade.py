@@ -29,6 +29,7 @@ from formation.state.machine.cluster.features import NEWEST_LEVEL
 from tests.chaos.users import copies_seen_by
 from tests.conftest import NO_HISTORY
 from tests.e2e.conftest import ROOT, Commands, hypervisors_of, wait_for
+from tests.e2e.python_wrappers import add_missing_wrappers
 from tests.e2e.test_join import Machine
 from tests.runner.tiers import sweep
 
@@ -93,6 +94,7 @@ def unpack(commit: str, directory: Path, *more: str) -> dict[str, str]:
     if sys.version_info >= (3, 14):
         # The releases need an older Python only for coincurve, which their libp2p imports and never calls.
         (directory / "coincurve.py").write_text("PublicKey = PrivateKey = None\n")
+    add_missing_wrappers(directory / "formation")
     return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
 
 
