@@ -29,7 +29,8 @@ def storage_problems(local: LocalNode, conditions: Conditions) -> Iterator[Probl
         usage = shutil.disk_usage(data_dir)
         if usage.free < min(usage.total * LOW_SHARE, LOW_BYTES_MAX):
             text = f"the disk is filling on {_where(local, local.node_id)}: {format_size(usage.free // MIB * MIB)} are free"
-            yield Problem(kind="disk", subject="filling", text=text, hint=_HINT)
+            # A full disk has its own problem, but is no end of this one.
+            yield Problem(kind="disk", subject="filling", text=text, hint=_HINT, is_past=conditions.is_full(local.node_id))
 
 
 def damage_problems(local: LocalNode, copies: Copies) -> Iterator[Problem]:

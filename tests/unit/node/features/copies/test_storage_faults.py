@@ -52,6 +52,7 @@ async def test_a_vm_stays_copied_on_a_filling_disk_and_moves_on_when_that_is_ful
         await trio.sleep(15)
         assert nodes.runs_on(vm_id) == [home]
         assert f"the disk is full on n{home}" in warnings(nodes[other])
+        assert "filling" not in warnings(nodes[home])
         last = nodes.write(vm_id)
         nodes.disks[home].is_full = not has_reserve
         await eventually(lambda: nodes.runs_on(vm_id) == [other], 60)
