@@ -124,6 +124,8 @@ def _is_usable(place: Path) -> bool:
     return (
         os.path.isdir(place)
         and os.access(place, os.W_OK | os.X_OK)
+        # The path goes into configuration files, which are UTF-8.
+        and str(place).isprintable()
         and len(os.fsencode(place / _LONGEST_SOCKET)) <= SOCKET_PATH_SIZE_MAX_BYTES
         and mount_of(place, read_mounts()).kind not in ("tmpfs", "ramfs")
         and not any(map(place.is_relative_to, protected_paths(())))

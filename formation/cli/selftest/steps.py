@@ -131,7 +131,7 @@ class Selftest:
         self.folder.chmod(0o777)
         (given := self.folder / "given").write_bytes(sample := _sample())
         given.chmod(0o644)
-        self._up(f"{str(self.folder).replace('$', '$$')}:/config")
+        self._up({"type": "bind", "source": str(self.folder).replace("$", "$$"), "target": "/config"})
         _compare(self._read("/config/given"), sample, what="the host's file in the app")
         sample = self._write(FOLDER_FILE)
         _compare((self.folder / "sample").read_bytes(), sample, what="the app's file on the host")
@@ -197,7 +197,7 @@ class Selftest:
         self._check(self._files | {"/version": b"1"}, when="after the undone update")
         return "a bad version damaged the data; the old version and data are back"
 
-    def _up(self, *folders: str) -> None:
+    def _up(self, *folders: Mapping[str, str]) -> None:
         assert self._registry is not None
         service = {
             "image": self._registry.reference,

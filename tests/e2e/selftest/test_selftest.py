@@ -80,7 +80,7 @@ class Home:
 @pytest.fixture
 def home():
     prepare_base(CACHE, report=str).prepare_crun()
-    with tempfile.TemporaryDirectory(dir="/var/tmp", prefix="a $b'") as name:
+    with tempfile.TemporaryDirectory(dir="/var/tmp", prefix="ä, $b':") as name:
         yield Home(Path(name))
         for scratch in Scratch.abandoned(Path(name, "data")):
             scratch.remove()
@@ -204,10 +204,10 @@ def test_an_interrupted_run_leaves_nothing(home, number):
 
 
 @pytest.mark.deep("selftest")
-def test_boot_fails_if_no_disk_can_be_formatted(home):
-    (home.path / "mke2fs").write_text("#!/bin/sh\necho 'mke2fs: Input/output error' >&2; exit 1\n")
-    (home.path / "mke2fs").chmod(0o755)
-    home.env["PATH"] = f"{home.path}:{home.env['PATH']}"
+def test_boot_fails_if_no_disk_can_be_formatted(home, tmp_path):
+    (tmp_path / "mke2fs").write_text("#!/bin/sh\necho 'mke2fs: Input/output error' >&2; exit 1\n")
+    (tmp_path / "mke2fs").chmod(0o755)
+    home.env["PATH"] = f"{tmp_path}:{home.env['PATH']}"
     results = home.results()
     assert marks(results) == "packages:ok node:ok boot:fail clean-up:ok"
     assert "Input/output error" in results["boot"]["text"]

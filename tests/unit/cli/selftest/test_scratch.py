@@ -37,6 +37,12 @@ def test_a_place_is_passed_over_if_it_is_too_deep_for_a_socket_in_memory_or_no_h
     assert parent_for(Path("/dev/shm/data")) == parent_for(Path("/usr/local/data")) == Path("/var/tmp").resolve()
 
 
+@pytest.mark.parametrize("name", [b"j\xf6rg", b"two\nlines"])
+def test_a_place_is_passed_over_if_its_name_is_not_text(place, name):
+    (odd := place / os.fsdecode(name)).mkdir()
+    assert parent_for(odd / "data") == place
+
+
 def test_a_running_test_and_a_directory_of_a_similar_name_are_left_alone(place):
     running = Scratch.create(place / "data")
     (place / f"{PREFIX}notes").mkdir()
