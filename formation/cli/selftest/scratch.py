@@ -1,6 +1,7 @@
 """The directory of one self-test, and the removal of everything that ran in it.
 
 A run holds a lock on its directory. So a directory that nobody has locked is what a killed run has left.
+The run's watcher removes that at once, by running this module. After a power cut, the next run does.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ import os
 import shutil
 import signal
 import stat
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -42,6 +45,7 @@ class Scratch:
 
     def __init__(self, path: Path, lock_fd: int) -> None:
         self.path, self._lock_fd = path, lock_fd
+        self._watcher: subprocess.Popen[bytes] | None = None
 
     @classmethod
     def create(cls, data_dir: Path) -> Scratch:
@@ -58,7 +62,9 @@ class Scratch:
         lock_fd, name = tempfile.mkstemp(dir=path)
         fcntl.flock(lock_fd, fcntl.LOCK_EX)
         os.rename(name, path / _LOCK_FILE)
-        return cls(path, lock_fd)
+        scratch = cls(path, lock_fd)
+        scratch._watcher = _start_watcher(path)
+        return scratch
 
     @classmethod
     def abandoned(cls, data_dir: Path) -> Iterator[Scratch]:
@@ -85,6 +91,9 @@ class Scratch:
             self._delete_files()
         finally:
             os.close(self._lock_fd)
+            if self._watcher is not None:
+                self._watcher.kill()
+                self._watcher.communicate()
 
     def _end_processes(self) -> None:
         deadline_s, interface = time.monotonic() + STOP_TIMEOUT_S, self._interface()
@@ -113,6 +122,17 @@ class Scratch:
             shutil.rmtree(self.path)
         except OSError as exc:
             raise HostError(f"cannot remove {self.path}: {exc.strerror}", hint="remove that directory as root") from exc
+
+
+def _start_watcher(path: Path) -> subprocess.Popen[bytes]:
+    """Its input ends when this process does. Until then it is a shell, which takes almost no memory."""
+    return subprocess.Popen(
+        ("/bin/sh", "-c", 'read -r line; exec "$@"', "sh", sys.executable, "-P", "-m", __name__, path),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    )
 
 
 def _places(data_dir: Path) -> list[Path]:
@@ -148,3 +168,9 @@ def _delete(path: Path) -> None:
         shutil.rmtree(path)
     else:
         path.unlink()
+
+
+if __name__ == "__main__":
+    for left in Scratch.abandoned(watched := Path(sys.argv[1])):
+        if left.path == watched:
+            left.remove()

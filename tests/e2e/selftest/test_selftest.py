@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import time
 from contextlib import closing
 from pathlib import Path
 
@@ -126,16 +127,25 @@ def test_without_a_mirror_the_first_step_fails_and_the_report_names_nothing(home
     assert "node.debian_mirror" in json.loads(report)["steps"][0]["fix"]
 
 
-def test_the_next_run_cleans_up_after_a_kill_and_fails_without_a_hypervisor(home):
+def test_a_killed_run_leaves_nothing(home):
     earlier = tunnels()
-    with home.start() as killed:
+    with home.start(start_new_session=True) as killed:
         read_until(killed, "boot")
-        killed.kill()
-    assert any("guard.py" in command for command in processes_in(home.path))
+        assert any("guard.py" in command for command in processes_in(home.path))
+        os.killpg(killed.pid, signal.SIGKILL)
+    deadline_s = time.monotonic() + 120
+    while (list(home.path.glob(f"{PREFIX}*")) or processes_in(home.path / PREFIX)) and time.monotonic() < deadline_s:
+        time.sleep(0.2)
+    home.check_clean()
+    assert tunnels() <= earlier
+
+
+def test_it_cleans_up_after_a_power_cut_and_fails_without_a_hypervisor(home):
+    (left := home.path / f"{PREFIX}cut").mkdir()
+    (left / "lock").touch()
     home.configure(hypervisor="none")
     results = home.results()
     assert "which a killed test had left" in home.errors
-    assert tunnels() <= earlier
     assert marks(results) == "packages:ok node:fail clean-up:ok"
     assert results["node"]["fix"] == "set node.hypervisor to auto in config.toml"
 
