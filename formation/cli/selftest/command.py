@@ -46,6 +46,7 @@ def selftest(
 
     if report is not None:
         _check_report_path(report)
+    _check_node(cli)
     progress = Progress(cli.out)
 
     def on_start(name: str) -> None:
@@ -79,6 +80,16 @@ def _check_report_path(path: Path) -> None:
         raise ConflictError(f"cannot write the report: {path} exists", hint="remove it, or choose another name")
     if not (os.path.isdir(path.parent) and os.access(path.parent, os.W_OK | os.X_OK)):
         raise UsageError(f"cannot write the report: {path.parent} is not a writable directory", hint="choose another path")
+
+
+def _check_node(cli: Cli) -> None:
+    """A pass must not be taken for that of another machine's node, or of another user's."""
+    if cli.is_remote and (cli.host or cli.context):
+        raise UsageError(f"the self-test cannot test {cli.address} from here", hint="run formation selftest on that machine")
+    if cli.is_remote:
+        cli.out.warn(f"this tests the machine that you type on, and not {cli.address}")
+    elif not os.path.exists(cli.path("node.manifest")):
+        cli.out.warn("you have no node on this machine; if root or another user has one, run the test as that user")
 
 
 def _print_result(cli: Cli, result: Result) -> None:

@@ -20,6 +20,7 @@ from formation.cli.selftest.scratch import Scratch
 from formation.cli.selftest.steps import STEPS, Selftest, Step
 from formation.core.config import Value
 from formation.core.errors import FormationError
+from formation.core.files.mounts import mount_of, read_mounts
 
 CLEAN_UP = "clean-up"
 _GENERAL_FIX = (
@@ -76,6 +77,7 @@ def run_selftest(settings: Mapping[str, Value], observer: Observer, steps: Seque
         scratch = Scratch.create(data_dir)
         run, test = Run(scratch.path), Selftest(scratch.path, settings, observer.on_remark)
         try:
+            _remark_on_other_disk(scratch.path, data_dir.resolve(), observer)
             for step in steps:
                 observer.on_start(step.name)
                 run.results.append(_run_step(step, test, run))
@@ -98,6 +100,12 @@ def _remove_abandoned(data_dir: Path, observer: Observer) -> None:
             observer.on_remark(f"removed {scratch.path}, which a killed test had left")
         except FormationError as error:
             observer.on_remark(f"{error.message}; {error.hint}")
+
+
+def _remark_on_other_disk(directory: Path, data_dir: Path, observer: Observer) -> None:
+    used, wanted = (mount_of(path, read_mounts()) for path in (directory, data_dir))
+    if used.device != wanted.device:
+        observer.on_remark(f"this tests the file system at {used.point}; that of your apps, at {wanted.point}, is not tested")
 
 
 def _run_step(step: Step, test: Selftest, run: Run) -> Result:
@@ -125,6 +133,8 @@ def _timed(name: str, action: Callable[[], str]) -> Result:
         result = Result(name=name, mark="fail", text=error.message, fix=error.hint)
     except OSError as error:
         result = Result(name=name, mark="fail", text=str(error))
+    except Exception as error:  # noqa: BLE001 - a bug in one step must not cost the other steps and the report
+        result = Result(name=name, mark="fail", text=f"internal error: {type(error).__name__}: {error}")
     return replace(result, elapsed_s=round(time.monotonic() - started_s, 1))
 
 

@@ -169,6 +169,7 @@ def test_it_passes_beside_the_users_node_and_does_not_touch_it(home):
         home.env |= {"FORMATION_HOST": str(node.socket), "FORMATION_ACCOUNT_KEY": str(node.folder / "account.key")}
         home.env |= {"COMPOSE_PROJECT_NAME": "other", "COMPOSE_FILE": "missing.yaml", "http_proxy": "http://127.0.0.1:9"}
         home.env |= {"LC_ALL": "C", "PATH": "/usr/bin:/bin", "SUDO_UID": str(USER)}
+        home.env |= {"FORMATION_NETWORK": str(shutil.copy(node.folder / "network.toml", home.path))}
         home.use_own_cache()
         with home.start(umask=0o077) as process:
             output = read_until(process, "packages")
@@ -183,7 +184,7 @@ def test_it_passes_beside_the_users_node_and_does_not_touch_it(home):
         assert node.client.fetch(LIST_VMS) == []
         assert node.client.fetch(GET_STATUS)["state"]["has_quorum"]
     assert {path.name for path in home.path.glob("cache/*")} == {"base", "base.lock", "packages"}
-    assert {path.name for path in home.path.iterdir()} == {"cache", "config.toml"}
+    assert {path.name for path in home.path.iterdir()} == {"cache", "config.toml", "network.toml"}
     home.check_clean()
 
 
