@@ -147,7 +147,7 @@ def test_one_command_brings_back_all_apps_with_their_settings_and_files(lost, tm
         assert ("192.168.1.20" in plan, "former was down or removed" in plan, "canary" in plan) == (True, True, False), plan
 
         status, _, messages = await run(f"recover --from {usb} --yes")
-        assert status == 0, messages
+        assert (status, "you get no message" in messages) == (0, False), messages
         assert lost["rows"] <= rows_of(world)
         assert [app.name for app in await do(lambda cloud: cloud.apps.list())] == ["blog", APP, "users"]
         assert await do(lambda cloud: settings_of(world, cloud)) == lost["settings"]

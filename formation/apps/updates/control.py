@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 from msgspec.structs import replace
 
+from formation.api.accounts import LIST_VALUES
 from formation.api.apps import LIST_WORKFLOWS
 from formation.api.host import LIST_DESTINATIONS, SET_LOGINS
 from formation.apps.engine.progress import Reporter
@@ -33,6 +34,7 @@ from formation.compose.mapping.time_zone import local_zone
 from formation.core.app import AppRelease, Outcome, ServiceRelease, is_auxiliary, is_clone, release_in_use
 from formation.core.crypto.registry_login import ANONYMOUS, AppLogins, Credentials
 from formation.core.errors import ConflictError, DeniedError, FormationError, NotFoundError, UsageError, error_from_code
+from formation.core.model.recovery import Part, part_of
 from formation.core.model.workload.clone import rehearsal_name
 from formation.core.model.workload.update_policy import UpdatePolicy, check_policy
 from formation.core.model.workload.workflow import Scope, Workflow, change_name, update_name
@@ -206,6 +208,14 @@ def _writes_other_data(app: AppDefinition, states: Collection[str]) -> bool:
     return False
 
 
+def _has_destination(session: AppSession) -> bool:
+    """One that a recovery is about to bring back counts."""
+    if session.api.fetch(LIST_DESTINATIONS, session.owner)["destinations"]:
+        return True
+    rows = session.api.fetch(LIST_VALUES, query={"account": session.owner})
+    return any(part_of(row["key"]) is Part.DESTINATION for row in rows if row["value_base64"] is not None)
+
+
 def _start(session: AppSession, report: Reporter, request: UpdateRequest, *, coming: Sequence[ServiceRelease] = ()) -> Workflow:
     """Start the workflow with the journal of its predecessor, unless that is the same.
 
@@ -227,7 +237,7 @@ def _start(session: AppSession, report: Reporter, request: UpdateRequest, *, com
     holders = {vm.node_id for vm in observed.members()}
     nodes = sorted(permitted or owned, key=lambda node: (node not in holders, node))
     earlier = find_workflow(session)
-    if request_of(earlier) is None and not session.api.fetch(LIST_DESTINATIONS, session.owner)["destinations"]:
+    if request_of(earlier) is None and not _has_destination(session):
         report("warning", "", "you get no message about updates until you add a destination: formation notify add URL")
     has_same_runners = earlier and (list(earlier.nodes), earlier.admits_own_nodes) == (nodes, not permitted)
     if earlier and earlier.is_active and has_same_runners and request_of(earlier) == request:

@@ -13,12 +13,15 @@ from formation.node.features.volumes.api import VolumeRecords
 from formation.node.features.volumes.disks import DiskApi
 from formation.node.observability.doctor import Finding, Mark, ok
 from formation.node.observability.findings import grouped, some_names
-from formation.node.owner.problem import Problem
+from formation.node.owner.problem import DELAY_S, Problem
 from formation.node.queries.local import LocalNode
 from formation.node.queries.vms import VmViews
 from formation.vmm.disks.mirrors.service import Mirrors
 from formation.vmm.disks.sets import DiskSets
 from formation.vmm.service.use import Uses
+
+# The next copy comes first, or the retry of the backup.
+PASSING_DELAY_S = 600.0
 
 
 def disks_feature(local: LocalNode, disk_sets: DiskSets, vm_views: VmViews, uses: Uses, mirrors: Mirrors) -> Feature:
@@ -58,6 +61,7 @@ def _unprotected_folders(mirrors: Mirrors) -> Iterator[Problem]:
             hint=finding.hint,
             account=record.owner,
             app=app,
+            delay_s=PASSING_DELAY_S if finding.may_pass else DELAY_S,
         )
 
 

@@ -76,6 +76,7 @@ class Pause:
 
     failure: str = ""
     """Why the services may have run during it."""
+    hint: str = "keep its largest databases in volumes"
     duration_s: float = 0.0
 
 
@@ -99,6 +100,7 @@ async def paused(agent: GuestAgent, pause: Pause, *, flushed: Iterable[str]) -> 
             program = started if (await next_output(started)).data == PAUSED else None
         if program is None:
             pause.failure = "its services could not be paused"
+            pause.hint = "the machine may have been too busy; make a new backup with formation app backup"
             await stack.aclose()
             pause.duration_s = trio.current_time() - started_s
         yield

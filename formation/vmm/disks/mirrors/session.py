@@ -53,6 +53,8 @@ class Finding:
     hint: str
     is_missing: bool = False
     """The mirror lacks the folder's present state, so that an undo could not bring it back."""
+    may_pass: bool = False
+    """A busy moment can cause it."""
 
 
 @dataclass(slots=True)
@@ -173,7 +175,7 @@ def _findings(folder: Folder, outcome: Outcome, pause: Pause) -> list[Finding]:
         )
     if outcome.paths and pause.failure:
         text = f"may not be copied as it was at one moment: {pause.failure}"
-        findings.append(Finding(path=path, text=text, hint="keep its largest databases in volumes"))
+        findings.append(Finding(path=path, text=text, hint=pause.hint, may_pass=True))
     elif outcome.unsteady:
         text = f"may not be copied as it was at one moment: another program kept changing {printable(outcome.unsteady)}"
         findings.append(Finding(path=path, text=text, hint=f"if several apps write there, run: {command} --library"))

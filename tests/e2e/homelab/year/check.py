@@ -38,9 +38,8 @@ CAUSES = {
     "backup": ("unplugged_target", "full_disk", *_OUTAGES),
     "late drill": ("unplugged_target", "full_disk", *_OUTAGES),
     "service": ("full_disk", *_OUTAGES),
-    # While all apps start at once, reading a folder may take longer than the pause that an app is given.
-    "folder": ("full_disk", *_OUTAGES),
-    "backup warning": ("full_disk", *_OUTAGES),
+    "folder": ("full_disk",),
+    "backup warning": ("full_disk",),
     "copy": ("full_disk", "lost_one_of_two"),
 }
 NEED_THE_DATABASE = ("feeds", "proxy")

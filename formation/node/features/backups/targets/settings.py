@@ -35,6 +35,8 @@ class AppResult(msgspec.Struct, frozen=True, kw_only=True):
     hint: str = ""
     warnings: tuple[str, ...] = ()
     """The guarantees that the last backup does not give."""
+    is_repeated: bool = False
+    """It gets one retry for its warnings, which are new. Their cause may pass, as when all apps start after a reboot."""
     retry_s: int = RETRY_S
     is_too_large: bool = False
     """Backups were given up for it in vain, so that scheduled attempts give up no more."""
@@ -161,7 +163,9 @@ def is_due(target: StoredTarget, app: AppRecord, keys: tuple[bytes, ...], now_ms
         return True
     if _is_final(result, app) or (newest.outcome is Outcome.APPLYING and abs(now_ms - newest.created_ms) < RELEASE_WAIT_MS):
         return False
-    return abs(now_ms - result.tried_ms) >= 1000 * (min(every_s, result.retry_s) if result.error else every_s)
+    return abs(now_ms - result.tried_ms) >= 1000 * (
+        min(every_s, result.retry_s) if result.error or result.is_repeated else every_s
+    )
 
 
 def problem_of(target: StoredTarget, app: AppRecord, now_ms: int, *, may_be_away: bool = True) -> Problem | None:
@@ -181,11 +185,15 @@ def problem_of(target: StoredTarget, app: AppRecord, now_ms: int, *, may_be_away
         hint=result.hint or "formation backup target list",
         account=target.account,
         app=app.name,
-        # One retry comes first.
-        delay_s=late_s if is_first else min(late_s, 2 * RETRY_S),
+        delay_s=late_s if is_first else retry_delay_s(target),
         is_expected=is_first,
         consequence=Consequence(cause_ids=frozenset([target.cause_id]), effect=Effect.NO_BACKUP, name=app.name),
     )
+
+
+def retry_delay_s(target: StoredTarget) -> int:
+    """Return the delay of a problem that one retry may end."""
+    return 2 * min(target.schedule.every_s, RETRY_S)
 
 
 def _is_final(result: AppResult, app: AppRecord) -> bool:

@@ -23,7 +23,7 @@ from formation.node.features.backups.capture.coordinator import members_of
 from formation.node.features.backups.folders.upkeep import folder_failure
 from formation.node.features.backups.targets.contents import Contents
 from formation.node.features.backups.targets.remote import Sent
-from formation.node.features.backups.targets.settings import RETRY_S, AppResult, removed_release_ms
+from formation.node.features.backups.targets.settings import RETRY_S, AppResult, Upkeep, removed_release_ms
 from formation.node.features.backups.targets.sources import Sources
 from formation.node.features.backups.targets.upkeep.findings import stored_problems
 from formation.node.features.backups.targets.upkeep.repair import Repairs
@@ -114,13 +114,15 @@ class Upload:
             raise
         visit.entry.attempts.pop(app.name, None)
         failure = self._folder_failure = folder_failure(backup)
+        before = visit.target.apps.get(app.name, AppResult())
         result = AppResult(
             done_ms=backup.taken_ms,
             removed_release_ms=removed_release_ms(app) if is_down else 0,
             tried_ms=tried_ms,
             keys=keys,
             warnings=backup.warnings,
-            is_too_large=failure is not None and visit.target.apps.get(app.name, AppResult()).is_too_large,
+            is_repeated=bool(backup.warnings) and not before.warnings,
+            is_too_large=failure is not None and before.is_too_large,
             error="" if failure is None else failure.message,
             hint="" if failure is None else failure.hint,
         )
@@ -129,7 +131,7 @@ class Upload:
             await repair_app(visit, app.name, self.repairs, is_requested=self.is_requested)
             await prune_app(visit, app.name)
         except FormationError as exc:
-            visit.entry.update_health(app.name, error=f"pruned: {exc.message}")
+            visit.entry.update_health(app.name, error=f"{Upkeep.PRUNED}: {exc.message}", failed_upkeep=Upkeep.PRUNED)
             visit.entry.disconnect()
         # Pruning reads data, and may have found the new backup damaged.
         if (result := visit.target.apps[app.name]).error:

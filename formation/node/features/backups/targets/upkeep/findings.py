@@ -9,7 +9,7 @@ from formation.backup.target.location import LOCK_PERMISSIONS
 from formation.backup.target.verification import DAY_MS, MONTH_MS, monthly_bytes
 from formation.core.app import AppRecord
 from formation.core.units import format_count, format_duration, format_size
-from formation.node.features.backups.targets.settings import AppResult, Health, StoredTarget, Upkeep, problem_of
+from formation.node.features.backups.targets.settings import AppResult, Health, StoredTarget, Upkeep, problem_of, retry_delay_s
 from formation.node.owner.problem import DELAY_S, Problem
 
 ADD_AGAIN = "run formation backup target add again, with the same name"
@@ -27,7 +27,7 @@ def backup_problems(targets: Sequence[StoredTarget], app: AppRecord, now_ms: int
         elif warnings := target.apps.get(app.name, AppResult()).warnings:
             text = f"the last backup of {app.name} to {target.name} has a warning: {'; '.join(warnings)}"
             hint = f"make a new one: formation app backup {app.name}"
-            yield replace(_problem(target, f"{app.name}/warnings", text, hint), app=app.name)
+            yield replace(_problem(target, f"{app.name}/warnings", text, hint), app=app.name, delay_s=retry_delay_s(target))
 
 
 def access_problems(target: StoredTarget, app_problems: Iterable[Problem], now_ms: int) -> Iterator[Problem]:
