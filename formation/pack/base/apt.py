@@ -260,7 +260,7 @@ class DebianSuite:
                     shutil.rmtree(left, ignore_errors=True)  # left by a killed process, since we hold the lock
                 yield
         except OSError as exc:
-            raise HostError(f"cannot use {self.folder}: {exc}", hint="check that the disk is writable and not full") from exc
+            raise HostError(f"cannot use {self.folder}: {exc}", hint=cache_hint(exc)) from exc
 
 
 def read_simulation(text: str) -> tuple[Package, ...]:
@@ -272,3 +272,10 @@ def read_simulation(text: str) -> tuple[Package, ...]:
             hint="split the INSTALL into several",
         )
     return found
+
+
+def cache_hint(error: OSError) -> str:
+    """Return the fix of a failure to use the cache of Debian's packages."""
+    if isinstance(error, PermissionError):
+        return "another user may own it, as after a command with sudo; give it back with chown -R"
+    return "check that the disk has 200 MiB free and is writable"

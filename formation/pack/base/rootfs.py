@@ -27,7 +27,7 @@ from formation.core.files.atomic_write import disk_errors
 from formation.core.linux.architecture import ARCHITECTURES, NATIVE, Architecture
 from formation.pack.base import crun, ssh_server
 from formation.pack.base.agent_binary import Compiler, agent_key, compile_agent, find_compiler
-from formation.pack.base.apt import DebianSuite
+from formation.pack.base.apt import DebianSuite, cache_hint
 from formation.pack.base.cross import CrossPackages
 from formation.pack.base.guest_runtime import RUNTIME_VERSION, SCRIPTS, agent_sources, guest_file
 from formation.pack.base.initramfs import base_entries, list_applets
@@ -123,9 +123,7 @@ def prepare_base(
             mark_used(place)
             return base
     except OSError as exc:
-        raise HostError(
-            f"cannot prepare the base image in {cache_dir}: {exc}", hint="check that the disk has 200 MiB free and is writable"
-        ) from exc
+        raise HostError(f"cannot prepare the base image in {cache_dir}: {exc}", hint=cache_hint(exc)) from exc
 
 
 def _prepare_crun(directory: Path, place: Path, suite: DebianSuite, report: Callable[[str], None]) -> Path:

@@ -209,6 +209,15 @@ def test_a_missing_apt_is_reported_with_an_alternative(tmp_path: Path, monkeypat
     assert "copy" in caught.value.hint
 
 
+def test_a_cache_of_another_user_is_named_as_such(tmp_path: Path) -> None:
+    def refuse(_: str) -> None:
+        raise PermissionError(13, "Permission denied")
+
+    with pytest.raises(HostError, match="Permission denied") as caught:
+        prepare_base(tmp_path / "cache", report=refuse)
+    assert "chown" in caught.value.hint
+
+
 def test_an_apt_failure_is_reported_and_leaves_no_files(tmp_path: Path, tools: Path) -> None:
     (tools / "apt-get").write_text("#!/bin/sh\n[ $1 = update ] && exit\necho 'E: Unable to locate package' >&2; exit 100\n")
     with pytest.raises(HostError, match="apt-get download failed: E: Unable to locate package") as caught:
