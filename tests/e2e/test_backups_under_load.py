@@ -36,6 +36,7 @@ BACKUP_COUNT = 10
 FREE_SHARE = 0.2
 # More than the 0.55 GiB that the disk has above the node's reserve.
 VIDEO_MIB = 700
+NO_POINT = "gallery's VM got no point in the cluster, to save its node's space"
 PORT = 18_056
 URL = f"http://127.0.0.1:{PORT}/"
 
@@ -74,7 +75,7 @@ def back_up_under_load(formation):
                 time.sleep(2)
                 before = set(acknowledged)
                 (row,) = json.loads(formation("app", "backup", "gallery", "-o", "json", timeout_s=PATIENCE_S).stdout)
-                assert not row["warnings"]
+                assert [text.partition(";")[0] for text in row["warnings"]] == [NO_POINT]
                 assert len(acknowledged) > len(before)
                 backups.append((time_text(row["taken_ms"]), before))
                 print(f"{len(before)} uploads: {row}")

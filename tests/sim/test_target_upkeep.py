@@ -341,6 +341,7 @@ def test_two_targets_take_turns(usb, tmp_path, fault):
         if fault == "both are away":
             shutil.rmtree(tmp_path / "other")
         await trio.sleep(90 if fault == "stays away" else 40)
-        assert len(problems(world)) == (1 if fault == "stays away" else 2)
+        away = [text.split()[2] for text in problems(world) if text.startswith("the target")]
+        assert (sorted(away), len(problems(world))) == ((["usb"], 2) if fault == "stays away" else (["other", "usb"], 4))
 
     usb.play(story, every_s=10, away_s=120)
