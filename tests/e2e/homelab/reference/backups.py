@@ -31,18 +31,18 @@ _READ_FEEDS = """
 """
 
 
-def pages_in_backup(home: Home) -> set[str]:
-    return _read(home, f"wiki:{home.appdata}/fossil", home.fossil_root, _READ_WIKI)
+def pages_in_backup(home: Home, *options: str) -> set[str]:
+    return _read(home, f"wiki:{home.appdata}/fossil", home.fossil_root, _READ_WIKI, options)
 
 
-def categories_in_backup(home: Home) -> set[str]:
-    return _read(home, f"database:{home.appdata}/postgres", home.postgres_root, _READ_FEEDS)
+def categories_in_backup(home: Home, *options: str) -> set[str]:
+    return _read(home, f"database:{home.appdata}/postgres", home.postgres_root, _READ_FEEDS, options)
 
 
-def _read(home: Home, source: str, root: Path, script: str) -> set[str]:
+def _read(home: Home, source: str, root: Path, script: str, options: tuple[str, ...]) -> set[str]:
     copy = root / "tmp/copy"
     shutil.rmtree(copy, ignore_errors=True)
-    home.server.formation("backup", "cp", source, copy, "--from", "usb")
+    home.server.formation("backup", "cp", source, copy, "--from", "usb", *options)
     output = home.lan.nas.run(script, root=root, check=False)
     verdict, *entries = (line for line in output.splitlines() if not line.startswith(_ROLLED_BACK))
     assert verdict == "ok", f"the backup of {source} is damaged:\n{output[:2000]}"

@@ -35,14 +35,16 @@ _DAMAGING_START = f"""
 
 
 def backup(course: Course) -> Review:
-    home, app = course.home, course.event.app
-    done = home.server.formation("app", "backup", app, status=None)
+    home, server, app = course.home, course.home.server, course.event.app
+    done = server.formation("app", "backup", app, status=None)
 
     def review() -> str:
         if done.returncode:
             return "failed"
         writer, read = _IN_BACKUP[app]
-        home.recorder.add(Reading(at_s=course.at_s, app=writer, source="its backup", names=frozenset(read(home))))
+        # If the server was lost meanwhile, its successor has made newer backups.
+        names = frozenset(read(home, "--machine", server.name))
+        home.recorder.add(Reading(at_s=course.at_s, app=writer, source="its backup", names=names))
         return "ok"
 
     return review
