@@ -12,7 +12,7 @@ from functools import cached_property
 from itertools import chain, repeat
 from typing import TYPE_CHECKING
 
-from formation.api.accounts import GET_VALUE
+from formation.api.accounts import GET_VALUE, LIST_VALUES
 from formation.api.node import GET_STATUS, Accepted
 from formation.core.errors import NotFoundError, QuorumError, UnavailableError, UsageError
 from formation.core.units import format_duration
@@ -84,6 +84,11 @@ class Account:
     def put(self, key: str, value: bytes | None) -> None:
         """Write one of the account's values, or remove it."""
         put_value(self.api, self.signer, self.network_id, key, value)
+
+    def value_keys(self) -> set[str]:
+        """Return the keys of the account's values."""
+        rows = self.api.fetch(LIST_VALUES, query={"account": self.account_id})
+        return {row["key"] for row in rows if row["value_base64"] is not None}
 
     def permit(self, verb: str, object_id: str) -> bytes:
         """Sign a permit to read a VM's console (`vm.attach`) or run commands in it (`vm.exec`), on any node."""

@@ -3,17 +3,19 @@
 import json
 import shutil
 from dataclasses import replace
-from functools import partialmethod
+from functools import partial, partialmethod
 
 import pytest
 import trio
 
 from formation.api.dns import GET_INGRESS, LIST_LOST_ROLES, SET_INGRESS_ROLE
 from formation.api.node import for_people
+from formation.apps.backups.catalog import CLUSTER
+from formation.apps.backups.plan import plan_restore
 from formation.apps.recovery import lost_machines
 from formation.apps.recovery.stranded_apps import AppRecovery
 from formation.cli.dashboard.recovery import recover
-from formation.core.errors import UsageError
+from formation.core.errors import ConflictError, UsageError
 from formation.net.ingress.settings import IngressSettings
 from formation.node.features.ingress.role import IngressRoles
 from tests.sim.command_line import CommandLine
@@ -248,30 +250,85 @@ def test_a_target_is_no_problem_while_a_recovery_starts_the_apps_before_it(tmp_p
     play(story, voter_count=1, node_count=2)
 
 
-@pytest.mark.parametrize("newer", ["backup", pytest.param("copy", marks=deep)])
-def test_an_app_continues_from_its_copy_or_its_backup_whichever_is_newer(tmp_path, newer):
-    async def write(world):
-        world.quiet.clear()
-        await more_rows(world)
-        world.quiet.add("db")
-        await trio.sleep(5)
+async def write_and_wait(world):
+    world.quiet.clear()
+    await more_rows(world)
+    world.quiet.add("db")
+    await trio.sleep(700)
+
+
+async def outdate_the_copy(world, do, usb, change=None):
+    """The second machine is off while the first one writes, makes a backup, and is lost. Return the rows of that backup."""
+    await do(lambda cloud: (cloud.backups.targets.add("usb", str(usb), every_s=86400), cloud.apps.backup(APP)))
+    await lose(world, 1)
+    if change is not None:
+        await do(change)
+    await write_and_wait(world)
+    await do(lambda cloud: cloud.apps.backup(APP))
+    rows = rows_of(world)
+    await lose(world, 0)
+    await world.boot_machines(1)
+    await eventually(lambda: 1 in world.running)
+    return rows
+
+
+def test_an_app_and_its_files_continue_from_a_backup_that_is_newer_than_its_copy(tmp_path):
+    usb, file = tmp_path / "usb", tmp_path / "shop/compose.yaml"
 
     async def story(world, command, do):
+        compose = json.loads(next(world.folder.rglob("compose.yaml")).read_text())
+        usb.mkdir()
+        file.parent.mkdir()
+
+        def deploy(cloud, edition="second"):
+            compose["services"]["db"]["environment"] |= {"EDITION": edition}
+            file.write_text(json.dumps(compose))
+            return cloud.apps.up(file.parent, environ={}, yes=True)
+
+        await do(partial(deploy, edition="first"))
+        await trio.sleep(130)
+        rows = await outdate_the_copy(world, do, usb, deploy)
+        shutil.rmtree(file.parent)
+        assert "usb of n0 may have newer backups" in (await command("recover", at=1))[2]
+        status, messages = await take_over(world, command, f"recover --from {usb} --yes")
+        assert (status, rows_of(world), "newer than its copy" in messages) == (0, rows, True), messages
+        assert "second" in file.read_text()
+        assert not (await do(lambda cloud: cloud.apps.up(file.parent, environ={}, yes=True), 1)).has_changed
+
+    play(story, voter_count=1, node_count=2)
+
+
+@deep
+def test_an_app_continues_from_a_copy_that_is_newer_than_its_backup(tmp_path):
+    async def story(world, command, do):
         await do(lambda cloud: (cloud.backups.targets.add("usb", str(tmp_path), every_s=86400), cloud.apps.backup(APP)))
-        if newer == "backup":
-            await lose(world, 1)
-        await write(world)
-        await trio.sleep(700)
-        if newer == "backup":
-            await do(lambda cloud: cloud.apps.backup(APP))
+        await write_and_wait(world)
         rows = rows_of(world)
         await lose(world, 0)
-        if newer == "backup":
-            await world.boot_machines(1)
-            await eventually(lambda: 1 in world.running)
-        assert "usb of n0 may have newer backups" in (await command("recover", at=1))[2]
         status, messages = await take_over(world, command, f"recover --from {tmp_path} --yes")
-        assert (status, rows_of(world), "newer than its copy" in messages) == (0, rows, newer == "backup"), messages
+        assert (status, rows_of(world), "newer than its copy" in messages) == (0, rows, False), messages
+
+    play(story, voter_count=1, node_count=2)
+
+
+@pytest.mark.parametrize("fault", ["data", pytest.param("plan", marks=deep)])
+def test_the_older_copy_replaces_a_newer_backup_that_cannot_be_used(tmp_path, monkeypatch, fault):
+    def refuse(session, source, *arguments, **options):
+        if source not in (None, CLUSTER):
+            raise ConflictError("it does not fit", hint="free some space")
+        return plan_restore(session, source, *arguments, **options)
+
+    async def story(world, command, do):
+        copied = rows_of(world)
+        assert await outdate_the_copy(world, do, tmp_path) != copied
+        if fault == "plan":
+            monkeypatch.setattr("formation.apps.recovery.stranded_apps.plan_restore", refuse)
+        else:
+            for pack in (each for each in tmp_path.rglob("*") if "packs" in each.parts and each.is_file()):
+                pack.write_bytes(bytes(pack.stat().st_size))
+        status, messages = await take_over(world, command, f"recover --from {tmp_path} --yes")
+        warning = {"data": "because its last backup is damaged", "plan": "cannot be used: it does not fit"}[fault]
+        assert (status, rows_of(world), warning in messages) == (0, copied, True), messages
 
     play(story, voter_count=1, node_count=2)
 

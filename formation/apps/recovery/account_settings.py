@@ -14,7 +14,7 @@ from formation.api.home_address import GET_HOME_ADDRESS, SET_HOME_ADDRESS
 from formation.api.host import ADD_DESTINATION, LIST_DESTINATIONS
 from formation.api.vms import LIST_VMS
 from formation.apps.backups.catalog import Source
-from formation.apps.recovery.app_settings import put_missing_values, value_keys
+from formation.apps.recovery.app_settings import put_missing_values
 from formation.backup.target.location import Access
 from formation.backup.target.record import SavedTarget
 from formation.client.backups.targets import Targets
@@ -72,7 +72,7 @@ def _losses(account: Account, saved: SavedSettings) -> Iterator[Setting]:
 
         return Setting(part, name, cause, refuse, is_possible=False)
 
-    keys = value_keys(account)
+    keys = account.value_keys()
     for device in saved.devices:
         network, _, name = device.partition("/")
         if device_key(network, name) not in keys:
@@ -85,7 +85,7 @@ def _losses(account: Account, saved: SavedSettings) -> Iterator[Setting]:
 
 def _missing_values(account: Account, saved: SavedSettings) -> dict[str, bytes]:
     """An app's names come back with the app."""
-    present = value_keys(account)
+    present = account.value_keys()
     return {
         key: value for key, value in saved.values.items() if key not in present and not key.startswith(project_names_key(""))
     }

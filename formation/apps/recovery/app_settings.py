@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import msgspec
 
-from formation.api.accounts import LIST_VALUES
 from formation.api.host import SET_LOGINS
 from formation.apps.access.permissions import app_access, change_access
 from formation.apps.access.plan import AccessPlan, apply_access
@@ -83,15 +82,9 @@ def _values_of_app(backup: AppBackup, saved: SavedSettings) -> Iterator[tuple[st
     return ((key, value) for key, value in saved.values.items() if key in keys or key.startswith(of_networks))
 
 
-def value_keys(account: Account) -> set[str]:
-    """Return the keys of the account's values."""
-    rows = account.api.fetch(LIST_VALUES, query={"account": account.account_id})
-    return {row["key"] for row in rows if row["value_base64"] is not None}
-
-
 def put_missing_values(account: Account, values: Mapping[str, bytes]) -> None:
     """Write those of these values that the account lacks."""
-    for key in sorted(values.keys() - value_keys(account)):
+    for key in sorted(values.keys() - account.value_keys()):
         account.put(key, values[key])
 
 

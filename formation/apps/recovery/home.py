@@ -1,7 +1,7 @@
 """Plans and carries out the return of a home from the backups at one target.
 
 Rules:
-1. An app that has its data in this cluster keeps that, unless that is only a copy, and its lost machine has a newer backup.
+1. An app of which this cluster has data is left to `AppRecovery`, which chooses between its copy and its backup.
 2. Nothing is done that was not shown. If a later plan of an app has another question, that app is left to its owner.
 3. A failure does not hold up the rest. What is not back stays among the account's entries of `core.model.recovery`.
 4. A later recovery of the same machine takes up only those entries. Its owner may have removed anything else on purpose.
@@ -9,7 +9,6 @@ Rules:
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -18,8 +17,6 @@ from functools import partial
 from formation.apps.backups.catalog import Found
 from formation.apps.backups.choice import unfinished
 from formation.apps.backups.plan import RestorePlan, plan_restore
-from formation.apps.backups.points import ClusterPoints
-from formation.apps.backups.releases import volumes_of
 from formation.apps.backups.restore import Restore
 from formation.apps.engine.progress import Reporter
 from formation.apps.engine.records import list_apps
@@ -28,12 +25,12 @@ from formation.apps.engine.waiting import ServiceError
 from formation.apps.project.contents import KeptProject
 from formation.apps.project.storage import saved_project
 from formation.apps.recovery.account_settings import Setting, missing_settings
+from formation.apps.recovery.ages import data_times_ms
 from formation.apps.recovery.app_settings import (
     restore_names,
     restore_updates,
     restore_with_settings,
     undecided_permissions,
-    value_keys,
 )
 from formation.apps.recovery.ingress_role import missing_role
 from formation.apps.recovery.order import Outline, attempt_each, in_working_order, outline_of
@@ -47,9 +44,6 @@ from formation.core.errors import ConflictError, DeniedError, FormationError
 from formation.core.model.recovery import Part, begun_key, part_of, pending_key
 from formation.core.model.workload.host.access import allow_command
 from formation.core.units import format_count, format_duration
-
-# A backup is taken just after a point of its own, and a copy is quicker to start from.
-LEAD_MS_MIN = 60_000
 
 
 @dataclass(slots=True, kw_only=True)
@@ -88,7 +82,7 @@ def describe_setting(setting: Setting) -> str:
 
 def pending_entries(account: Account) -> set[str]:
     """Return the keys of what earlier recoveries have left."""
-    return set(filter(part_of, value_keys(account)))
+    return set(filter(part_of, account.value_keys()))
 
 
 class HomeRecovery:
@@ -111,15 +105,14 @@ class HomeRecovery:
           stranded_apps: all that have a part on a lost machine.
           is_attended: a person confirms the plan. Otherwise an app stays down if the choice of its backup is a guess.
         """
-        self._lost_apps, self._is_attended = lost_apps, is_attended
+        self._lost_apps, self._stranded_apps, self._is_attended = lost_apps, stranded_apps, is_attended
         self._report = Reporter(None)
         self._account, self._source, self._key, self._timeout_s = account, home.source, home.key, timeout_s
         self._home = home
-        keys = value_keys(account)
+        keys = account.value_keys()
         self._pending = set(filter(part_of, keys))
         self._has_begun = begun_key(self._home.writer) in keys
         self._recorded = {app.name: app for app in list_apps(account.api, account.account_id)}
-        self._outdated = {name for name in stranded_apps if self._has_only_older_copies(name)}
         planned = {name: self._plan_app(found) for name, found in self._home.apps.items() if self._lacks_app(name)}
         self.apps = {name: planned[name] for name in in_working_order({name: _outline(app) for name, app in planned.items()})}
         self.unreadable = {name: error for name, error in self._home.unreadable.items() if self._lacks_app(name)}
@@ -130,10 +123,8 @@ class HomeRecovery:
         return not self._has_begun or pending_key(part, name) in self._pending
 
     def _lacks_app(self, name: str) -> bool:
-        if name in self._outdated:
-            return True
         if name in self._lost_apps:
-            return not self._has_data_here(name)
+            return not data_times_ms(self._session(name), self._key)
         if (app := self._recorded.get(name)) is None:
             return self._is_wanted(Part.APP, name)
         if pending_key(Part.APP, name) not in self._pending:
@@ -141,33 +132,6 @@ class HomeRecovery:
         has_run = any(each.outcome in (Outcome.APPLIED, Outcome.REMOVED) for each in app.releases)
         attempt = unfinished(self._session(name))
         return not has_run or (attempt is not None and attempt.replaced is not None)
-
-    def _has_data_here(self, name: str) -> bool:
-        """Whether a reachable machine has one of an app's volumes, or a point of one."""
-        return bool(self._data_times_ms(name))
-
-    def _has_only_older_copies(self, name: str) -> bool:
-        """Whether the backup has a later state of an app's volumes, and no earlier one. A machine that was off lacks copies."""
-        found = self._home.apps.get(name)
-        if found is None or found.writer not in self._home.member_writers:
-            return False
-        saved_ms = {volume.name: volume.taken_ms for volume in found.backup.volumes}
-        leads_ms = [saved_ms.get(volume, 0) - time_ms for volume, time_ms in self._data_times_ms(name).items()]
-        return max(leads_ms, default=0) > LEAD_MS_MIN and min(leads_ms) >= 0
-
-    def _data_times_ms(self, name: str) -> dict[str, float]:
-        """Return the time of each volume's newest reachable state. That of a volume on a live machine is infinite."""
-        session = self._session(name)
-        observed = session.observe()
-        live = session.live_node_ids()
-        points = ClusterPoints(session, observed, self._key)
-        times_ms: dict[str, float] = {}
-        for volume in volumes_of(observed.released_services) & observed.volumes.keys():
-            if observed.volumes[volume].node_id in live:
-                times_ms[volume] = math.inf
-            elif sizes_bytes := points.sizes_bytes(volume):
-                times_ms[volume] = max(sizes_bytes)
-        return times_ms
 
     def _plan_app(self, found: Found) -> PlannedApp:
         app = PlannedApp(found=found)
@@ -209,15 +173,14 @@ class HomeRecovery:
             yield OTHER_WRITER_NOTE
         for name in (each for each in self._home.idle_apps if each not in self._recorded):
             yield f"{name} was down or removed, and stays in its backup; formation app restore {name} --from … starts it"
-        for name in sorted(self._home.apps.keys() & self._recorded.keys() - self.apps.keys()):
+        for name in sorted(self._home.apps.keys() & self._recorded.keys() - {*self.apps, *self._stranded_apps}):
             yield f"{name} is deployed here already, and keeps its present data"
 
     def describe(self) -> Iterator[str]:
         """Yield the lines of the plan."""
         for name, app in self.apps.items():
             age = format_duration(max(0, now_ms() - app.found.backup.taken_ms) / 1000)
-            reason = ", which is newer than its copy" if name in self._outdated else ""
-            yield f"{name} comes from its backup of {age} ago{reason}: {app.found.contents}"
+            yield f"{name} comes from its backup of {age} ago: {app.found.contents}"
             yield from (f"  {line}" for line in app.describe())
         yield from (describe_setting(each) for each in self.settings if each.name not in self.apps or each.details)
 

@@ -1,18 +1,18 @@
-"""The part of `formation recover` that needs no backup target: the cluster's quorum, and the copies on surviving machines."""
+"""The part of `formation recover` that starts from the surviving machines: the cluster's quorum, and the apps that it knows."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 
 from formation.api.cluster import GET_VOTERS, PING_PEER, RECOVER_CLUSTER, RecoveryPlan
 from formation.api.node import GET_STATUS, LIST_NODES, UNKNOWN_AFTER_S, Trouble
-from formation.apps.backups.catalog import Found
 from formation.apps.engine.origins import origins_of_volumes
 from formation.apps.engine.progress import Reporter
 from formation.apps.recovery.outcome import Shortfall
-from formation.apps.recovery.stranded_apps import AppRecovery, origin_text
+from formation.apps.recovery.saved_home import SavedHome
+from formation.apps.recovery.stranded_apps import AppRecovery
 from formation.client.backups.targets import Targets
 from formation.client.intents import Account, now_ms
 from formation.client.node import Client
@@ -52,7 +52,7 @@ def _responds(api: Client, node_id: str) -> bool:
 class LostMachines:
     """Make it after `wait_until_losses_are_noticed`. That changes nothing."""
 
-    def __init__(self, account: Account, saved: Mapping[str, Found], *, may_grant_access: bool) -> None:
+    def __init__(self, account: Account, saved: SavedHome | None, *, may_grant_access: bool) -> None:
         self._account, self._api = account, account.api
         self._new_recovery = partial(AppRecovery, account.api, account.signer, saved=saved, may_grant_access=may_grant_access)
         self.successor = self._plan_successor()
@@ -81,6 +81,11 @@ class LostMachines:
         """Return what the owner must confirm about host folders and permissions."""
         return self._recovery.consequences()
 
+    def warnings(self) -> Iterator[str]:
+        """Name the apps whose copies are used, although they have newer backups."""
+        for app, error in self._recovery.unusable.items():
+            yield f"{app} has a backup that is newer than its copy, but cannot be used: {error.message} ({error.hint})"
+
     def unread_targets(self) -> Iterator[str]:
         """Name the lost machines' targets, if those may have much more than the copies."""
         if any(0 < item.taken_ms < now_ms() - RECENT_COPY_MS for item in self.items):
@@ -101,7 +106,7 @@ class LostMachines:
             others = [vm for vm in plan["lost_vms"] if vm["vm_id"] not in own_ids]
             yield from effect_of({**plan, "lost_vms": others}).splitlines()
         for item in (each for each in self.items if each.app not in skipped):
-            effect = f"cannot continue: {item.problem}" if item.problem else f"continues {origin_text(item.taken_ms)}"
+            effect = f"cannot continue: {item.problem}" if item.problem else f"continues {self._recovery.origin_of(item)}"
             yield f"  {self._name_of(item)}: {effect}"
         yield from (f"  {text}" for text in self._recovery.consequences())
 

@@ -14,7 +14,6 @@ from typing import TypedDict
 from formation.api.node import GET_STATUS
 from formation.api.vms import ShownVm
 from formation.apps.engine.records import list_apps
-from formation.apps.recovery.app_settings import value_keys
 from formation.apps.recovery.urls import find_urls
 from formation.apps.recovery.visits import Result, Visit, visit_all
 from formation.apps.status.app_status import app_vms
@@ -133,7 +132,7 @@ def _try_urls(account: Account, visits: dict[str, list[Visit]], outcome: Outcome
 
 
 def _record_silent(account: Account, apps: set[str]) -> None:
-    recorded = {key for key in value_keys(account) if part_of(key) is Part.URLS}
+    recorded = {key for key in account.value_keys() if part_of(key) is Part.URLS}
     wanted = {pending_key(Part.URLS, name): name for name in apps}
     for key in sorted(recorded ^ wanted.keys()):
         account.put(key, wanted[key].encode() if key in wanted else None)

@@ -8,18 +8,19 @@ from formation.apps.engine.progress import Reporter
 from formation.apps.engine.records import list_apps
 from formation.apps.engine.session import AppSession
 from formation.apps.project.contents import KeptProject, path_of
-from formation.apps.project.storage import present_project
+from formation.apps.project.storage import present_project, saved_project
 from formation.apps.project.writing import Layout
 from formation.apps.recovery.outcome import Shortfall
+from formation.apps.recovery.saved_home import SavedHome
 from formation.client.intents import Account
-from formation.core.app import Outcome, is_clone, release_in_use
+from formation.core.app import AppRecord, Outcome, is_clone, release_in_use
 from formation.core.errors import FormationError, HostError
 
 
 class LostProjects:
     """The projects of the cluster's apps that this machine lacks. Making it changes nothing."""
 
-    def __init__(self, account: Account, *, skipped: Collection[str]) -> None:
+    def __init__(self, account: Account, saved: SavedHome | None, *, skipped: Collection[str]) -> None:
         self.warnings: list[str] = []
         self._projects: list[KeptProject] = []
         apps = (each for each in list_apps(account.api, account.account_id) if each.name not in skipped and not is_clone(each))
@@ -28,7 +29,7 @@ class LostProjects:
             if app.releases[-1].outcome is Outcome.REMOVED:
                 continue
             try:
-                project = present_project(AppSession(account.api, lambda: account.signer, app.name), app)
+                project = _latest_project(account, app, saved)
             except FormationError as exc:
                 self.warnings.append(f"the Compose files of {app.name} cannot be read: {exc.message}")
                 continue
@@ -46,6 +47,15 @@ class LostProjects:
                 write_files(project, report.about(project.name))
             except HostError as exc:
                 yield Shortfall(f"cannot write the Compose files of {project.name}: {exc.message}", _elsewhere(project))
+
+
+def _latest_project(account: Account, app: AppRecord, saved: SavedHome | None) -> KeptProject | None:
+    """A machine that was off has missed releases, which the lost machine's backup has."""
+    if saved is not None and (found := saved.own_backup(app.name)) is not None:
+        is_later = found.backup.release.created_ms > release_in_use(app.releases).created_ms
+        if is_later and (project := saved_project(found.backup, [saved.key, account.signer.key])):
+            return project
+    return present_project(AppSession(account.api, lambda: account.signer, app.name), app)
 
 
 def describe_places(project: KeptProject) -> str:

@@ -41,6 +41,11 @@ class SavedHome:
     member_writers: frozenset[str] = frozenset()
     """The ids under which this cluster's members write, whether they are live or not."""
 
+    def own_backup(self, app: str) -> Found | None:
+        """Return an app's backup if a member of this cluster has made it."""
+        found = self.apps.get(app)
+        return found if found is not None and found.writer in self.member_writers else None
+
     def parts(self) -> Iterator[tuple[Part, str]]:
         """Yield all that a recovery from here may bring back."""
         saved = self.settings or SavedSettings()

@@ -1,19 +1,19 @@
-"""Brings back the apps that have host folders on the lost machine.
+"""Brings back the apps that need a restore: those with host folders on the lost machine, and those with a newer backup.
 
-Their VMs cannot start elsewhere as they are, because they require that machine. So each such app is restored on the connected
-node from its newest points, which creates and offers its state folders there.
+VMs with host folders cannot start elsewhere as they are, because they require that machine. So each such app is restored on the
+connected node from its newest points, which creates and offers its state folders there.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
 from formation.api.vms import ShownVm
 from formation.apps.access.plan import AccessPlan, apply_access, needs_on_host, plan_access
-from formation.apps.backups.catalog import CLUSTER, Found, Source
+from formation.apps.backups.catalog import CLUSTER, Source
 from formation.apps.backups.plan import RestorePlan, plan_restore
 from formation.apps.backups.restore import Restore
 from formation.apps.engine.arrival import DamagedDataError
@@ -21,9 +21,11 @@ from formation.apps.engine.progress import Reporter
 from formation.apps.engine.session import AppSession
 from formation.apps.engine.waiting import ServiceError
 from formation.apps.project.storage import present_project
+from formation.apps.recovery.ages import data_times_ms, is_newer
 from formation.apps.recovery.app_settings import restore_with_settings, warn_of_failure
 from formation.apps.recovery.order import Outline, attempt_each, in_working_order, outline_of
 from formation.apps.recovery.outcome import is_left_stopped
+from formation.apps.recovery.saved_home import SavedHome
 from formation.client.keystore import Signer
 from formation.client.node import Client
 from formation.client.stranded import Stranded, StrandedRecovery
@@ -37,8 +39,8 @@ from formation.core.units import format_duration
 class AppRecovery(StrandedRecovery):
     """Recovers all else as its base class does."""
 
-    def __init__(self, api: Client, signer: Signer, *, saved: Mapping[str, Found], may_grant_access: bool = True) -> None:
-        """`saved` has the apps' backups at a location that is no target of the node. Only their libraries are used."""
+    def __init__(self, api: Client, signer: Signer, *, saved: SavedHome | None = None, may_grant_access: bool = True) -> None:
+        """`saved` is at a location that is no target of the node. Of its older backups, only the libraries are used."""
         super().__init__(api, signer)
         self.report = Reporter(None)
         """Receives the progress of `apply` and `wait_until_back`."""
@@ -49,6 +51,16 @@ class AppRecovery(StrandedRecovery):
         self._stopped: dict[str, frozenset[str]] = {}
         self.damage: dict[str, str] = {}
         """What is wrong with the backup of each app that was restored from its older copy instead."""
+        self.unusable: dict[str, FormationError] = {}
+        """Why the restore of each app's newer backup cannot be planned."""
+        self._sources: dict[str, Source | None] = {}
+        """Where each compared app is restored from. None: the cluster, or the node's targets."""
+
+    def origin_of(self, item: Stranded) -> str:
+        """Say what a planned item continues from."""
+        if self._sources.get(item.app) is None:
+            return origin_text(item.taken_ms)
+        return f"from its backup of {_age_text(item.taken_ms)} ago, which is newer than its copy"
 
     def consequences(self) -> list[str]:
         """Return what the owner must confirm about the backups, host folders and permissions of the planned apps."""
@@ -102,7 +114,10 @@ class AppRecovery(StrandedRecovery):
     def _with_copy(self, item: Stranded) -> Stranded:
         lost, members = self._stranded(), [vm for vm in self._vms() if item.app and app_of(vm) == item.app]
         shares = (share for vm in members if vm["vm_id"] in lost for share in vm["spec"]["shares"])
-        if not any(is_folder_name(share["name"]) for share in shares):
+        if item.app not in self._sources:
+            self._stopped[item.app] = frozenset(service_of(vm) for vm in members if is_left_stopped(vm))
+            self._sources[item.app] = self._plan_newer_backup(item.app)
+        if item.app not in self._plans and not any(is_folder_name(share["name"]) for share in shares):
             planned = super()._with_copy(item)
             if item.app not in self._host_access and any(map(_is_on_host, members)):
                 self._host_access[item.app] = self._plan_host_access(item.app)
@@ -113,9 +128,21 @@ class AppRecovery(StrandedRecovery):
                 f"its host folders are on {item.node}, and a restore would replace data on other nodes", hint=hint
             )
         if item.app not in self._plans:
-            self._stopped[item.app] = frozenset(service_of(vm) for vm in members if is_left_stopped(vm))
             self._plans[item.app] = self._plan_restore(item.app, None)
         return replace(item, taken_ms=self._plans[item.app].taken_ms)
+
+    def _plan_newer_backup(self, app: str) -> Source | None:
+        """Plan the restore of an app's saved backup, and return its source, unless the copies are as good."""
+        if self._saved is None or (found := self._saved.own_backup(app)) is None:
+            return None
+        if not is_newer(found.backup, data_times_ms(self._session(app), self._saved.key)):
+            return None
+        try:
+            self._plans[app] = self._plan_restore(app, self._saved.source)
+        except FormationError as exc:
+            self.unusable[app] = exc
+            return None
+        return self._saved.source
 
     def _restore_all(self) -> dict[str, FormationError]:
         """Restore the planned apps, and return the errors of those that are not back."""
@@ -136,7 +163,7 @@ class AppRecovery(StrandedRecovery):
     def _restore(self, app: str) -> None:
         """A target's backup is chosen if it is newer than the copy, but may be damaged."""
         if app in self._attempted:
-            self._plans[app] = self._plan_restore(app, CLUSTER if app in self.damage else None)
+            self._plans[app] = self._plan_restore(app, CLUSTER if app in self.damage else self._sources[app])
         self._attempted.add(app)
         try:
             self._apply_restore(self._plans[app])
@@ -158,7 +185,11 @@ class AppRecovery(StrandedRecovery):
         return plan if set(_access_questions(plan)).issubset(_access_questions(confirmed)) else None
 
     def _plan_restore(self, app: str, source: Source | None) -> RestorePlan:
-        plan = plan_restore(self._session(app), source, "0s", self._signer.key, libraries=self._saved.get(app))
+        session, saved = self._session(app), self._saved
+        if saved is not None and source == saved.source:
+            plan = plan_restore(session, source, None, saved.key, machine=saved.apps[app].writer)
+        else:
+            plan = plan_restore(session, source, "0s", self._signer.key, libraries=saved.apps.get(app) if saved else None)
         needs = [*(each.path for each in plan.folders.offers), *(need.permission for need in plan.access.granted)]
         if needs and not self._may_grant_access:
             message = f"it needs access to the host ({', '.join(needs)}), which a browser cannot grant"
@@ -188,4 +219,8 @@ def origin_text(taken_ms: int) -> str:
     """Say what a VM or a volume continues from."""
     if not taken_ms:
         return "from its image, with a new root disk"
-    return f"from a copy that is {format_duration(max(0, int(time.time()) - taken_ms // 1000))} old"
+    return f"from a copy that is {_age_text(taken_ms)} old"
+
+
+def _age_text(taken_ms: int) -> str:
+    return format_duration(max(0, int(time.time()) - taken_ms // 1000))

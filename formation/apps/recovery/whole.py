@@ -42,7 +42,7 @@ class Recovery:
         self._account, self._timeout_s = account, timeout_s
         self._doubts = wait_until_losses_are_noticed(account.api)
         saved = read_saved() if read_saved else None
-        self._lost = lost = LostMachines(account, saved.apps if saved else {}, may_grant_access=may_grant_access)
+        self._lost = lost = LostMachines(account, saved, may_grant_access=may_grant_access)
         home = None
         if saved is not None:
             home = HomeRecovery(
@@ -60,7 +60,7 @@ class Recovery:
         moving = {item.id for item in lost.items if not item.problem or item.app in self._from_target}
         self._dismissals = plan_dismissals(account, moving) if dismisses and not self.restarts_node else []
         has_loss = bool(self.restarts_node or lost.items or self._dismissals)
-        self._projects = LostProjects(account, skipped=self._from_target) if has_loss and may_grant_access else None
+        self._projects = LostProjects(account, saved, skipped=self._from_target) if has_loss and may_grant_access else None
         if saved is None and not self.has_steps and any(part_of(key) is not Part.URLS for key in pending_entries(account)):
             raise UsageError("an earlier recovery is unfinished", hint="give its backups with --from LOCATION, or add --forget")
 
@@ -87,7 +87,7 @@ class Recovery:
         unreadable = self._home.unreadable.items() if self._home else ()
         notes = self._home.notes if self._home else self._lost.unread_targets()
         failures = (f"{name} cannot come back: {error.message}" for name, error in unreadable)
-        return [*self._doubts, *notes, *failures, *(self._projects.warnings if self._projects else ())]
+        return [*self._doubts, *self._lost.warnings(), *notes, *failures, *(self._projects.warnings if self._projects else ())]
 
     def describe(self) -> Iterator[str]:
         """Yield the lines of the plan."""

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 from msgspec.structs import replace
 
-from formation.api.accounts import LIST_VALUES
 from formation.api.apps import LIST_WORKFLOWS
 from formation.api.host import LIST_DESTINATIONS, SET_LOGINS
 from formation.apps.engine.progress import Reporter
@@ -212,8 +211,7 @@ def _has_destination(session: AppSession) -> bool:
     """One that a recovery is about to bring back counts."""
     if session.api.fetch(LIST_DESTINATIONS, session.owner)["destinations"]:
         return True
-    rows = session.api.fetch(LIST_VALUES, query={"account": session.owner})
-    return any(part_of(row["key"]) is Part.DESTINATION for row in rows if row["value_base64"] is not None)
+    return Part.DESTINATION in map(part_of, session.value_keys())
 
 
 def _start(session: AppSession, report: Reporter, request: UpdateRequest, *, coming: Sequence[ServiceRelease] = ()) -> Workflow:

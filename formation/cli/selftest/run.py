@@ -103,7 +103,8 @@ def _remove_abandoned(data_dir: Path, observer: Observer) -> None:
 
 
 def _remark_on_other_disk(directory: Path, data_dir: Path, observer: Observer) -> None:
-    used, wanted = (mount_of(path, read_mounts()) for path in (directory, data_dir))
+    mounts = read_mounts()
+    used, wanted = mount_of(directory, mounts), mount_of(data_dir, mounts)
     if used.device != wanted.device:
         observer.on_remark(f"this tests the file system at {used.point}; that of your apps, at {wanted.point}, is not tested")
 

@@ -28,7 +28,7 @@ _COLUMNS: tuple[Column[Row], ...] = (
 
 def recover_all(cli: Cli, *, yes: bool, no_wait: bool, timeout_s: float) -> int:
     """Show the plan, ask, and carry it out. Raises FormationError if anything is not back at the end."""
-    recovery = AppRecovery(cli.client, cli.signer(), saved={})
+    recovery = AppRecovery(cli.client, cli.signer())
     items = recovery.plan()
     if cli.out.is_for_people:
         _print(cli, items)

@@ -228,7 +228,7 @@ class FolderOwner(Owner):
         await eventually(lambda: self.world[0].status.summary()["stranded_vms"], SETTLE_S_MAX)
 
         def recover_all(cloud):
-            recovery = AppRecovery(cloud.api, cloud._find_signer(), saved={})
+            recovery = AppRecovery(cloud.api, cloud._find_signer())
             return recovery.apply(recovery.plan())
 
         with self._going_back():

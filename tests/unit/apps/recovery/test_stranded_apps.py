@@ -21,7 +21,7 @@ class Home(AppRecovery):
     """Each app has two VMs on the lost node, and a backup that is newer than its copy."""
 
     def __init__(self, needs, *, without_folders=(), backup_error=None, copy_questions=()):
-        super().__init__(SimpleNamespace(), SimpleNamespace(account_id="owner"), saved={})
+        super().__init__(SimpleNamespace(), SimpleNamespace(account_id="owner"))
         self.needs, self.without_folders = needs, without_folders
         self.backup_error, self.copy_questions = backup_error, copy_questions
         self.running, self.attempts = set(), []
