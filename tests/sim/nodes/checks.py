@@ -198,7 +198,8 @@ class Checks:
         world, seen = self._world, {}
         if self.fault_count:
             self._calm_from_s = trio.current_time() + RESUME_S_MAX
-        for data in self._data.values():
+        # The data of the only machine cannot continue from a copy, so its absence excuses no loss.
+        for data in self._data.values() if len(world.keys) > 1 else ():
             data.was_home_lost |= data.home is not None and self._is_away(data.home)
         for process in world.processes():
             if not process.is_active or (record := world.records.get(process.vm_id)) is None:
