@@ -2,9 +2,13 @@
 
 import pytest
 
+from formation.vmm.disks.mirrors.messages import Kind
+from formation.vmm.disks.mirrors.session import MirrorSession
 from tests.runner.tiers import sweep
+from tests.sim.backups import folders
+from tests.sim.backups.folder_owner import FolderOwner
 from tests.sim.backups.mutations import FOLDER_MUTATIONS, MUTATIONS
-from tests.sim.backups.run import FIRST_FOLDER_SEED, run
+from tests.sim.backups.run import FIRST_FOLDER_SEED, play, run
 from tests.sim.nodes.plan import FIRST_APP_VM_SEED
 
 pytestmark = pytest.mark.slow
@@ -23,8 +27,20 @@ def test_the_checks_hold(seed):
 
 @pytest.mark.deep("seeds")
 @pytest.mark.xfail(strict=True, reason="each folder has its own last pass, and programs of the host are not paused")
-def test_a_copy_has_two_folders_of_one_moment_while_the_host_edits_both():
-    assert run(32_000_497).check != "copy"
+def test_a_copy_has_two_folders_of_one_moment_while_the_host_edits_both(monkeypatch):
+    async def story(owner):
+        async def edit_after_first_pass(session, folder, command, *arguments, run=MirrorSession.run):
+            outcome = await run(session, folder, command, *arguments)
+            if command is Kind.FINISH and folder == next(iter(session.workers)) and owner.history.is_writing:
+                for each in session.workers:
+                    owner.folders.change(each.offer.path, "owner")
+            return outcome
+
+        monkeypatch.setattr(MirrorSession, "run", edit_after_first_pass)
+        await owner.play(["await_copy"] * 3)
+
+    monkeypatch.setattr(folders, "LAYOUTS", folders.LAYOUTS[1:2])
+    assert play(story, seed=FIRST_FOLDER_SEED, node_count=2, owner_type=FolderOwner).check != "copy"
 
 
 @pytest.mark.parametrize("name", sweep(MUTATIONS, full=("no_barrier",)))

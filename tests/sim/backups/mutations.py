@@ -87,7 +87,7 @@ MUTATIONS = {
 FOLDER_MUTATIONS = {
     "no_pause": ("start", ["back_up"] * 3, _in_mirrors("session.paused", lambda *_, **__: nullcontext())),
     "no_pause_warning": ("start", ["back_up_slow_folder"], _in_mirrors("session._findings", lambda *_: [])),
-    "no_last_pass": ("copy", ["await_copy"] * 3, _in_mirrors("session.Session.finished", _finished_for_backups)),
+    "no_last_pass": ("copy", ["await_copy"] * 3, _in_mirrors("session.MirrorSession.finished", _finished_for_backups)),
     "no_settling": ("state", ["back_up_while_down"], _in_mirrors("service.Mirrors.settle", _nothing)),
     "no_resume": ("paused", ["back_up"], _in_mirrors("guest_programs._resume", _await_limit)),
     "no_wait_for_write_back": ("start", ["restore_during_kill"], _start_at_once),
