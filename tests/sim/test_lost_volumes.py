@@ -30,5 +30,5 @@ def test_the_database_returns_with_its_rows(kind):
 
 @pytest.mark.deep("seeds")
 def test_a_check_notices_a_boot_with_a_damaged_volume():
-    mutation = Mutation("empty", 0, {"vmm.disks.integrity.DiskIntegrity.prepare": lambda *_: trio.sleep(0)})  # noqa: ASYNC105, ASYNC115
+    mutation = Mutation("empty", 0, {"vmm.disks.integrity.DiskIntegrity.prepare": lambda *_, **__: trio.sleep(0)})  # noqa: ASYNC105, ASYNC115
     assert run(plan_with(UNREPAIRABLE), mutation.apply).check == mutation.check

@@ -40,6 +40,7 @@ REGRESSIONS = {
     "the outage has ended a VM of the survivor, which is about to restart": 30001075,
     "a service of the survivor is still booting at the end of a recovery": 7200027,
     "a second up follows a release that waits for a lost machine": 8840040,
+    "a stopped service fails over with its app VM": 19_000_000,
 }
 # Three nodes, with a failover and an update.
 REPLAYED_SEED = 1323

@@ -272,7 +272,8 @@ class Checks:
             point = node.state.view.backup_set(vm.vm_id).point(shown["copies"]["point"])
             copied, before_s = self._rows_of(record.spec.app.service, point.root), trio.current_time() - _window_s(vm)
             data = self._data[record.spec.app.service]
-            is_restored = process is None and copied in data.chosen
+            # What a restore or a failover has taken back is judged when the service starts.
+            is_restored = process is None and (copied in data.chosen or (data.was_home_lost and index != data.home))
             if not is_restored and any(at_s < before_s and row not in copied for row, at_s in data.rows.items()):
                 yield "has a current copy"
 
