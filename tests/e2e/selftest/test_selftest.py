@@ -205,7 +205,8 @@ def test_it_passes_without_root_and_sends_nothing(home):
 @pytest.mark.deep("selftest")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
 def test_an_interrupted_run_leaves_nothing(home, number):
-    with home.start() as process:
+    # Under nohup, it would inherit that SIGHUP is ignored.
+    with home.start(prefix=("env", "--default-signal")) as process:
         read_until(process, "boot")
         process.send_signal(number)
         output, _ = process.communicate()

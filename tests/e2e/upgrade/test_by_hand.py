@@ -84,7 +84,9 @@ class Machine:
 
     def begin_check(self, edits: versions.Edits) -> subprocess.Popen[str]:
         """Start an upgrade, and return once the new version responds."""
-        upgrade = self.start("upgrade", self.version(edits), start_new_session=True)
+        # Under nohup, it would inherit that SIGHUP is ignored.
+        command = ("env", "--default-signal", *PROGRAM, "upgrade", self.version(edits))
+        upgrade = subprocess.Popen(command, env=self.env, text=True, stdin=subprocess.DEVNULL, start_new_session=True)
 
         def is_checking() -> bool:
             assert upgrade.poll() is None

@@ -132,11 +132,6 @@ class EarlyHypervisor(Hypervisor):
         self.write_back(request.vm_id)
         return EarlyProcess(self, request)
 
-    async def receive_vm(self, request):
-        """As with a real hypervisor, a volume that the source has yet to restore does not arrive."""
-        sent = self.cluster.worlds[self.cluster.holder(request.vm_id)].disks.get(request.vm_id, ())
-        return await super().receive_vm(replace(request, volumes=tuple(one for one in request.volumes if one.name in sent)))
-
     def follow_restores(self, need):
         self._need = need
 

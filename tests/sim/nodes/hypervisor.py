@@ -3,7 +3,7 @@
 import math
 import os
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 
 import msgspec
@@ -279,6 +279,9 @@ class Hypervisor(FakeHypervisor):
         return await super().adopt_vm(vm_id)
 
     async def receive_vm(self, request):
+        """As with a real hypervisor, a volume that the source has yet to restore does not arrive."""
+        sent = self.cluster.worlds[self.cluster.holder(request.vm_id)].disks.get(request.vm_id, ())
+        request = replace(request, volumes=tuple(one for one in request.volumes if one.name in sent))
         await super().receive_vm(request)
         self.world.incomplete.add(request.vm_id)
         return Arrival(self, request)
