@@ -305,6 +305,7 @@ def test_an_app_continues_from_a_copy_that_is_newer_than_its_backup(tmp_path):
         await write_and_wait(world)
         rows = rows_of(world)
         await lose(world, 0)
+        assert "usb of n0 may have newer backups" in (await command("recover", at=1))[2]
         status, messages = await take_over(world, command, f"recover --from {tmp_path} --yes")
         assert (status, rows_of(world), "newer than its copy" in messages) == (0, rows, False), messages
 
