@@ -15,13 +15,15 @@ from formation.client.backups.folders import choose_folder
 from formation.core.share import folder_share_name
 from formation.node.features.backups import folder_tasks
 from formation.node.features.backups.folders import local, saving
+from formation.node.features.backups.folders.upkeep import FolderHealth
+from formation.node.features.backups.targets.upkeep import inspection
 from tests.sim.backups.folder_hosts import real_path
 from tests.sim.backups.folder_owner import FolderOwner
 from tests.sim.backups.run import FIRST_FOLDER_SEED, play
 from tests.sim.command_line import CommandLine
 from tests.sim.nodes.plan import APP
 from tests.sim.test_app_backups import DB
-from tests.sim.test_recover_machines import Browser
+from tests.sim.test_recover_machines import Browser, damage_packs
 from tests.unit.node.nodes import eventually
 
 pytestmark = pytest.mark.slow
@@ -52,11 +54,16 @@ class LibraryOwner(FolderOwner):
         if has_files:
             real_path(self.world, index, f"{MEDIA}/song").write_text("music")
 
-    async def destroy_machine(self):
+    async def destroy_machine(self, last_step=None):
         await self.await_copy()
         await trio.sleep(60)
+        if last_step is not None:
+            await last_step()
         self.world.destroyed.add(1)
         await self.world.cut_power(1)
+        if 0 not in self.world.running:
+            await self.world.boot_machines(0)
+            await eventually(lambda: 0 in self.world.running)
         self.history.home, self.history.is_writing, self.folders.may_go_back = 0, False, True
         self.folders.contents = self.history.read_folders()
         await eventually(lambda: self.world[0].status.summary()["stranded_vms"], 300)
@@ -131,7 +138,11 @@ def fake_restic(owner):
     async def open_target(*_):
         return None
 
+    async def verify(*_, **__):
+        return FolderHealth(damaged=frozenset(), read_bytes=0, size_bytes=5)
+
     owner.patch.setattr(saving, "_save", save)
+    owner.patch.setattr(inspection, "verify_folders", verify)
     owner.patch.setattr(local, "find_restic", str)
     owner.patch.setattr(local, "_run_worker", run_worker)
     owner.patch.setattr(folder_tasks.FolderTasks, "_open", open_target)
@@ -156,6 +167,36 @@ def test_a_library_comes_from_a_target_while_the_volumes_come_from_the_newer_cop
         assert (status, f"{MEDIA} would come from the backup" in messages, len(world.processes("db"))) == (0, True, 1), messages
         assert real_path(world, 0, f"{MEDIA}/song").read_text() == "from the target"
         assert "continues from a copy" in messages
+
+    check(story)
+
+
+@pytest.mark.deep("faults")
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_host_folders_come_from_a_newer_backup_and_only_the_libraries_if_its_volumes_are_damaged(is_damaged):
+    async def story(owner):
+        world, usb = owner.world, owner.world.folder / "usb"
+        fake_restic(owner)
+        await owner.set_up([])
+
+        def add_target(cloud):
+            choose_folder(cloud, folder_share_name(PurePath(MEDIA)), is_included=True)
+            return cloud.backups.targets.add("usb", str(usb), drill_every_s=0)
+
+        assert await owner.run("add target", add_target, at=1), owner.user.last_error
+        await owner.destroy_machine(lambda: back_up_alone(owner))
+        if is_damaged:
+            damage_packs(usb)
+        real_path(world, 0, DROP).mkdir(parents=True)
+        status, _, messages = await owner.command(f"recover --yes --from {usb}")
+        assert (status, "newer than its copy" in messages, len(world.processes("db"))) == (0, True, 1), messages
+        assert ("its last backup is damaged" in messages) == is_damaged, messages
+        assert real_path(world, 0, f"{MEDIA}/song").read_text() == "from the target"
+
+    async def back_up_alone(owner):
+        await owner.world.cut_power(0)
+        await trio.sleep(200)
+        assert await owner.run("back up", lambda cloud: cloud.apps.backup(APP), at=1), owner.user.last_error
 
     check(story)
 

@@ -4,6 +4,7 @@ import json
 import shutil
 from dataclasses import replace
 from functools import partial, partialmethod
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -12,10 +13,11 @@ from formation.api.dns import GET_INGRESS, LIST_LOST_ROLES, SET_INGRESS_ROLE
 from formation.api.node import for_people
 from formation.apps.backups.catalog import CLUSTER
 from formation.apps.backups.plan import plan_restore
+from formation.apps.backups.restore import Restore
 from formation.apps.recovery import lost_machines
 from formation.apps.recovery.stranded_apps import AppRecovery
 from formation.cli.dashboard.recovery import recover
-from formation.core.errors import ConflictError, UsageError
+from formation.core.errors import DecodeError, UnavailableError, UsageError
 from formation.net.ingress.settings import IngressSettings
 from formation.node.features.ingress.role import IngressRoles
 from tests.sim.command_line import CommandLine
@@ -272,8 +274,14 @@ async def outdate_the_copy(world, do, usb, change=None):
     return rows
 
 
-def test_an_app_and_its_files_continue_from_a_backup_that_is_newer_than_its_copy(tmp_path):
+@pytest.mark.parametrize("edition", ["second", pytest.param("first", marks=deep)])
+def test_an_app_and_its_files_continue_from_a_backup_that_is_newer_than_its_copy(tmp_path, monkeypatch, edition):
+    """The first edition of the files comes from the cluster, if those in the backup cannot be read."""
     usb, file = tmp_path / "usb", tmp_path / "shop/compose.yaml"
+    restore = Mock(wraps=Restore)
+    monkeypatch.setattr("formation.apps.recovery.stranded_apps.Restore", restore)
+    if edition == "first":
+        monkeypatch.setattr("formation.apps.recovery.project_files.saved_project", Mock(side_effect=DecodeError("bad files")))
 
     async def story(world, command, do):
         compose = json.loads(next(world.folder.rglob("compose.yaml")).read_text())
@@ -290,10 +298,12 @@ def test_an_app_and_its_files_continue_from_a_backup_that_is_newer_than_its_copy
         rows = await outdate_the_copy(world, do, usb, deploy)
         shutil.rmtree(file.parent)
         assert "usb of n0 may have newer backups" in (await command("recover", at=1))[2]
-        status, messages = await take_over(world, command, f"recover --from {usb} --yes")
+        status, messages = await take_over(world, command, f"recover --from {usb} --yes --timeout 7m")
         assert (status, rows_of(world), "newer than its copy" in messages) == (0, rows, True), messages
-        assert "second" in file.read_text()
-        assert not (await do(lambda cloud: cloud.apps.up(file.parent, environ={}, yes=True), 1)).has_changed
+        assert (f"{APP}: its backup has release 3, {APP}-data" in messages, restore.call_args.args[-1]) == (True, 420), messages
+        assert (edition in file.read_text(), "only older Compose files" in messages) == (True, edition == "first")
+        result = await do(lambda cloud: cloud.apps.up(file.parent, environ={}, yes=True), 1)
+        assert result.has_changed == (edition == "first")
 
     play(story, voter_count=1, node_count=2)
 
@@ -312,24 +322,47 @@ def test_an_app_continues_from_a_copy_that_is_newer_than_its_backup(tmp_path):
     play(story, voter_count=1, node_count=2)
 
 
-@pytest.mark.parametrize("fault", ["data", pytest.param("plan", marks=deep)])
-def test_the_older_copy_replaces_a_newer_backup_that_cannot_be_used(tmp_path, monkeypatch, fault):
+def refuse_backups(patch, error):
     def refuse(session, source, *arguments, **options):
         if source not in (None, CLUSTER):
-            raise ConflictError("it does not fit", hint="free some space")
+            raise error
         return plan_restore(session, source, *arguments, **options)
 
+    patch.setattr("formation.apps.recovery.stranded_apps.plan_restore", refuse)
+
+
+def damage_packs(target):
+    for pack in (each for each in target.rglob("*") if "packs" in each.parts and each.is_file()):
+        pack.write_bytes(bytes(pack.stat().st_size))
+
+
+@pytest.mark.parametrize("fault", ["data", pytest.param("plan", marks=deep)])
+def test_the_older_copy_replaces_a_newer_backup_that_is_damaged(tmp_path, monkeypatch, fault):
     async def story(world, command, do):
         copied = rows_of(world)
         assert await outdate_the_copy(world, do, tmp_path) != copied
         if fault == "plan":
-            monkeypatch.setattr("formation.apps.recovery.stranded_apps.plan_restore", refuse)
+            refuse_backups(monkeypatch, DecodeError("bad record"))
         else:
-            for pack in (each for each in tmp_path.rglob("*") if "packs" in each.parts and each.is_file()):
-                pack.write_bytes(bytes(pack.stat().st_size))
+            damage_packs(tmp_path)
         status, messages = await take_over(world, command, f"recover --from {tmp_path} --yes")
-        warning = {"data": "because its last backup is damaged", "plan": "cannot be used: it does not fit"}[fault]
-        assert (status, rows_of(world), warning in messages) == (0, copied, True), messages
+        assert (status, rows_of(world), messages.count("because its last backup is damaged")) == (0, copied, 1), messages
+
+    play(story, voter_count=1, node_count=2)
+
+
+@deep
+@pytest.mark.parametrize("takes_copy", [False, True])
+def test_the_owner_chooses_the_older_copy_or_waits_for_a_backup_that_may_still_work(tmp_path, takes_copy):
+    async def story(world, command, do):
+        copied = rows_of(world)
+        saved = await outdate_the_copy(world, do, tmp_path)
+        with pytest.MonkeyPatch.context() as patch:
+            refuse_backups(patch, UnavailableError("the disk does not respond"))
+            status, messages = await take_over(world, command, f"recover --from {tmp_path} --yes")
+        assert (status, world.processes("db"), "recover without --from" in messages) == (1, [], True), messages
+        status, _, messages = await command("recover --yes" + f" --from {tmp_path}" * (not takes_copy), at=1)
+        assert (status, rows_of(world)) == (0, copied if takes_copy else saved), messages
 
     play(story, voter_count=1, node_count=2)
 

@@ -9,7 +9,9 @@ from formation.apps.backups.points import ClusterPoints
 from formation.apps.backups.releases import volumes_of
 from formation.apps.engine.session import AppSession
 from formation.backup.target.record import AppBackup
+from formation.client.intents import now_ms
 from formation.core.crypto.keys import KeyPair
+from formation.core.units import format_duration
 
 # A backup is taken just after a point of its own, and a copy is quicker to start from.
 LEAD_MS_MIN = 60_000
@@ -34,3 +36,8 @@ def is_newer(backup: AppBackup, times_ms: Mapping[str, float]) -> bool:
     saved_ms = {volume.name: volume.taken_ms for volume in backup.volumes}
     leads_ms = [saved_ms.get(volume, 0) - time_ms for volume, time_ms in times_ms.items()]
     return max(leads_ms, default=0) > LEAD_MS_MIN and min(leads_ms) >= 0
+
+
+def age_text(taken_ms: int) -> str:
+    """Say how old a copy or a backup is."""
+    return format_duration(max(0, now_ms() - taken_ms) // 1000)

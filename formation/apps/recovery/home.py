@@ -25,7 +25,7 @@ from formation.apps.engine.waiting import ServiceError
 from formation.apps.project.contents import KeptProject
 from formation.apps.project.storage import saved_project
 from formation.apps.recovery.account_settings import Setting, missing_settings
-from formation.apps.recovery.ages import data_times_ms
+from formation.apps.recovery.ages import age_text, data_times_ms
 from formation.apps.recovery.app_settings import (
     restore_names,
     restore_updates,
@@ -33,17 +33,17 @@ from formation.apps.recovery.app_settings import (
     undecided_permissions,
 )
 from formation.apps.recovery.ingress_role import missing_role
-from formation.apps.recovery.order import Outline, attempt_each, in_working_order, outline_of
+from formation.apps.recovery.order import Outline, attempt_each, check_confirmed, in_working_order, outline_of
 from formation.apps.recovery.outcome import Shortfall
 from formation.apps.recovery.project_files import describe_places, write_files
 from formation.apps.recovery.saved_home import SavedHome
 from formation.backup.target.repository import OTHER_WRITER_NOTE
-from formation.client.intents import Account, now_ms
+from formation.client.intents import Account
 from formation.core.app import Outcome
 from formation.core.errors import ConflictError, DeniedError, FormationError
 from formation.core.model.recovery import Part, begun_key, part_of, pending_key
 from formation.core.model.workload.host.access import allow_command
-from formation.core.units import format_count, format_duration
+from formation.core.units import format_count
 
 
 @dataclass(slots=True, kw_only=True)
@@ -179,8 +179,7 @@ class HomeRecovery:
     def describe(self) -> Iterator[str]:
         """Yield the lines of the plan."""
         for name, app in self.apps.items():
-            age = format_duration(max(0, now_ms() - app.found.backup.taken_ms) / 1000)
-            yield f"{name} comes from its backup of {age} ago: {app.found.contents}"
+            yield f"{name} comes from its backup of {age_text(app.found.backup.taken_ms)} ago: {app.found.contents}"
             yield from (f"  {line}" for line in app.describe())
         yield from (describe_setting(each) for each in self.settings if each.name not in self.apps or each.details)
 
@@ -217,8 +216,10 @@ class HomeRecovery:
     def _restore_app(self, name: str) -> None:
         app, session, report = self.apps[name], self._session(name), self._report.about(name)
         plan = self._plan_restore(name)
+        if plan.objection is not None:
+            raise plan.objection
         # After an attempt, all that it replaces comes from that one.
-        _check_confirmed(plan, (*app.questions, *plan.questions) if app.was_started else app.questions)
+        check_confirmed(_questions_of(plan), (*app.questions, *plan.questions) if app.was_started else app.questions)
         app.plan, app.found, app.was_started = plan, plan.found, True
         restore = Restore(session, plan, report, self._timeout_s)
         restore_with_settings(session, restore, report, lambda: None)
@@ -266,13 +267,6 @@ def restore_setting(account: Account, setting: Setting, report: Reporter) -> lis
 
 def _questions_of(plan: RestorePlan) -> tuple[str, ...]:
     return (*plan.questions, *plan.saved_access.questions)
-
-
-def _check_confirmed(plan: RestorePlan, confirmed: Collection[str]) -> None:
-    if plan.objection is not None:
-        raise plan.objection
-    if unasked := [each for each in _questions_of(plan) if each not in confirmed]:
-        raise ConflictError(f"it needs another confirmation: {'; '.join(unasked)}", hint="run formation recover again")
 
 
 def _outline(app: PlannedApp) -> Outline:

@@ -52,12 +52,15 @@ def _responds(api: Client, node_id: str) -> bool:
 class LostMachines:
     """Make it after `wait_until_losses_are_noticed`. That changes nothing."""
 
-    def __init__(self, account: Account, saved: SavedHome | None, *, may_grant_access: bool) -> None:
-        self._account, self._api = account, account.api
-        self._new_recovery = partial(AppRecovery, account.api, account.signer, saved=saved, may_grant_access=may_grant_access)
+    def __init__(self, account: Account, saved: SavedHome | None, *, may_grant_access: bool, timeout_s: float | None) -> None:
+        self._account, self._api, self._timeout_s = account, account.api, timeout_s
+        self._new_recovery = partial(
+            AppRecovery, account.api, account.signer, saved=saved, may_grant_access=may_grant_access, timeout_s=timeout_s
+        )
         self.successor = self._plan_successor()
         self._recovery = self._new_recovery()
         self.items = self._recovery.plan(needs_quorum=self.successor is None)
+        self.warnings = self._recovery.damage_warnings()
 
     @property
     def uncopied_apps(self) -> set[str]:
@@ -81,11 +84,6 @@ class LostMachines:
         """Return what the owner must confirm about host folders and permissions."""
         return self._recovery.consequences()
 
-    def warnings(self) -> Iterator[str]:
-        """Name the apps whose copies are used, although they have newer backups."""
-        for app, error in self._recovery.unusable.items():
-            yield f"{app} has a backup that is newer than its copy, but cannot be used: {error.message} ({error.hint})"
-
     def unread_targets(self) -> Iterator[str]:
         """Name the lost machines' targets, if those may have much more than the copies."""
         if any(0 < item.taken_ms < now_ms() - RECENT_COPY_MS for item in self.items):
@@ -108,7 +106,7 @@ class LostMachines:
         for item in (each for each in self.items if each.app not in skipped):
             effect = f"cannot continue: {item.problem}" if item.problem else f"continues {self._recovery.origin_of(item)}"
             yield f"  {self._name_of(item)}: {effect}"
-        yield from (f"  {text}" for text in self._recovery.consequences())
+        yield from (f"  {text}" for text in (*self._recovery.notes(), *self._recovery.consequences()))
 
     def take_over(self, report: Reporter, confirm: Callable[[Sequence[str]], bool]) -> bool:
         """Found a successor if the quorum is lost, and return whether `apply` may follow."""
@@ -121,15 +119,15 @@ class LostMachines:
         report("done", "", "the cluster works again", since_s=started_s)
         return self.successor["is_member"] and self._plan_again(confirm)
 
-    def apply(self, report: Reporter, *, timeout_s: float | None, skipped: Collection[str]) -> list[Shortfall]:
+    def apply(self, report: Reporter, *, skipped: Collection[str]) -> list[Shortfall]:
         """Bring back the planned apps and VMs, except for the `skipped` apps, and return what is not back."""
         if not self.items:
             return []
         self._recovery.report = report
         items = self._recovery.apply([item for item in self.items if item.app not in skipped])
-        for app, damage in self._recovery.damage.items():
-            report("warning", "", f"{app} continues from its older copy, because its last backup is damaged: {damage}")
-        late = self._recovery.wait_until_back(items, timeout_s or START_TIMEOUT_S)
+        for text in (each for each in self._recovery.damage_warnings() if each not in self.warnings):
+            report("warning", "", text)
+        late = self._recovery.wait_until_back(items, self._timeout_s or START_TIMEOUT_S)
         shortfalls = [
             Shortfall(f"{self._name_of(each)} is not back: {each.problem}", each.hint) for each in items if each.problem
         ]

@@ -7,12 +7,12 @@ variables, or in its configuration. The home's DNS comes first, because any app 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from formation.apps.project.contents import KeptProject
 from formation.core.app import ServiceRelease, is_auxiliary
-from formation.core.errors import FormationError
+from formation.core.errors import ConflictError, FormationError
 
 _DNS_PORT = 53
 _WORD = re.compile(rb"[a-z0-9_][a-z0-9_.-]*")
@@ -72,3 +72,9 @@ def attempt_each(
                     failed.append(name)
         waiting = failed if may_recover else []
     return errors
+
+
+def check_confirmed(questions: Iterable[str], confirmed: Collection[str]) -> None:
+    """Raise if the plan of an attempt has a question that the owner has not seen."""
+    if unasked := [each for each in questions if each not in confirmed]:
+        raise ConflictError(f"it needs another confirmation: {'; '.join(unasked)}", hint="run formation recover again")

@@ -28,13 +28,26 @@ class LostProjects:
         for app in sorted(apps, key=lambda each: -release_in_use(each.releases).created_ms):
             if app.releases[-1].outcome is Outcome.REMOVED:
                 continue
+            session = AppSession(account.api, lambda: account.signer, app.name)
             try:
-                project = _latest_project(account, app, saved)
+                project = self._later_project(account, app, saved) or present_project(session, app)
             except FormationError as exc:
                 self.warnings.append(f"the Compose files of {app.name} cannot be read: {exc.message}")
                 continue
             if project is not None and any(each.is_compose for each in Layout(project, None).missing()):
                 self._projects.append(project)
+
+    def _later_project(self, account: Account, app: AppRecord, saved: SavedHome | None) -> KeptProject | None:
+        """A machine that was off has missed releases, which the lost machine's backup has."""
+        if saved is None or (found := saved.own_backup(app.name)) is None:
+            return None
+        if found.backup.release.created_ms <= release_in_use(app.releases).created_ms:
+            return None
+        try:
+            return saved_project(found.backup, [saved.key, account.signer.key])
+        except FormationError as exc:
+            self.warnings.append(f"only older Compose files of {app.name} can be read, and not its backup's: {exc.message}")
+            return None
 
     def describe(self) -> Iterator[str]:
         """Yield the lines of the plan."""
@@ -47,15 +60,6 @@ class LostProjects:
                 write_files(project, report.about(project.name))
             except HostError as exc:
                 yield Shortfall(f"cannot write the Compose files of {project.name}: {exc.message}", _elsewhere(project))
-
-
-def _latest_project(account: Account, app: AppRecord, saved: SavedHome | None) -> KeptProject | None:
-    """A machine that was off has missed releases, which the lost machine's backup has."""
-    if saved is not None and (found := saved.own_backup(app.name)) is not None:
-        is_later = found.backup.release.created_ms > release_in_use(app.releases).created_ms
-        if is_later and (project := saved_project(found.backup, [saved.key, account.signer.key])):
-            return project
-    return present_project(AppSession(account.api, lambda: account.signer, app.name), app)
 
 
 def describe_places(project: KeptProject) -> str:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from formation.api.node import LIST_NODES
+from formation.api.volumes import LIST_VOLUMES
 from formation.apps.backups.catalog import Catalog, Found, Source, Stored, source_text
 from formation.apps.backups.readers import NodeReader
 from formation.backup.target.record import SavedTarget, WriterKey
@@ -39,7 +40,7 @@ class SavedHome:
     writer: str = ""
     """The id of the machine that has written the newest record."""
     member_writers: frozenset[str] = frozenset()
-    """The ids under which this cluster's members write, whether they are live or not."""
+    """The ids under which this cluster's members write, and the former members that still have its volumes."""
 
     def own_backup(self, app: str) -> Found | None:
         """Return an app's backup if a member of this cluster has made it."""
@@ -70,8 +71,7 @@ def read_saved_home(account: Account, source: Source, key: KeyPair) -> SavedHome
         hint = "give the location that formation backup target add has printed; a disk must be mounted"
         raise NotFoundError(f"there are no backups at {source_text(source)}", hint=hint)
     keys, nodes = (key, account.signer.key), account.api.fetch(LIST_NODES)
-    members = {WriterKey.derive(each, node["node_id"]).writer: node for node in nodes for each in keys}
-    own_writers = {writer for writer, node in members.items() if node["live"]}
+    own_writers = _writers((node["node_id"] for node in nodes if node["live"]), keys)
     by_app: defaultdict[str, list[Stored]] = defaultdict(list)
     for stored in sorted(records, key=lambda each: each.name.taken_ms, reverse=True):
         if stored.name.writer not in own_writers:
@@ -91,6 +91,8 @@ def read_saved_home(account: Account, source: Source, key: KeyPair) -> SavedHome
     }
     for app in set(were_up) - results.keys():
         unreadable[app] = NotFoundError("it has no backup there", hint="use another target, or deploy it from its files")
+    # After a takeover, the lost machine is no member any more.
+    node_ids = {row["node_id"] for row in (*nodes, *account.api.fetch(LIST_VOLUMES))}
     return SavedHome(
         source=source,
         key=key,
@@ -100,8 +102,12 @@ def read_saved_home(account: Account, source: Source, key: KeyPair) -> SavedHome
         settings=settings,
         targets=last.backup.targets if last else (),
         writer=last.writer if last else "",
-        member_writers=frozenset(members),
+        member_writers=_writers(node_ids, keys),
     )
+
+
+def _writers(node_ids: Iterable[str], keys: Sequence[KeyPair]) -> frozenset[str]:
+    return frozenset(WriterKey.derive(key, node_id).writer for node_id in node_ids for key in keys)
 
 
 def _newest(catalog: Catalog, series: list[Stored]) -> Found | FormationError:

@@ -7,7 +7,7 @@ connected node from its newest points, which creates and offers its state folder
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -21,9 +21,9 @@ from formation.apps.engine.progress import Reporter
 from formation.apps.engine.session import AppSession
 from formation.apps.engine.waiting import ServiceError
 from formation.apps.project.storage import present_project
-from formation.apps.recovery.ages import data_times_ms, is_newer
+from formation.apps.recovery.ages import age_text, data_times_ms, is_newer
 from formation.apps.recovery.app_settings import restore_with_settings, warn_of_failure
-from formation.apps.recovery.order import Outline, attempt_each, in_working_order, outline_of
+from formation.apps.recovery.order import Outline, attempt_each, check_confirmed, in_working_order, outline_of
 from formation.apps.recovery.outcome import is_left_stopped
 from formation.apps.recovery.saved_home import SavedHome
 from formation.client.keystore import Signer
@@ -33,34 +33,55 @@ from formation.client.vms.condition import app_of, service_of
 from formation.core.errors import ConflictError, DecodeError, DeniedError, FormationError, NotFoundError
 from formation.core.own_names import own_name
 from formation.core.share import is_folder_name
-from formation.core.units import format_duration
+
+_DAMAGE = (NotFoundError, DecodeError, DamagedDataError)
 
 
 class AppRecovery(StrandedRecovery):
     """Recovers all else as its base class does."""
 
-    def __init__(self, api: Client, signer: Signer, *, saved: SavedHome | None = None, may_grant_access: bool = True) -> None:
+    def __init__(
+        self,
+        api: Client,
+        signer: Signer,
+        *,
+        saved: SavedHome | None = None,
+        may_grant_access: bool = True,
+        timeout_s: float | None = None,
+    ) -> None:
         """`saved` is at a location that is no target of the node. Of its older backups, only the libraries are used."""
         super().__init__(api, signer)
         self.report = Reporter(None)
         """Receives the progress of `apply` and `wait_until_back`."""
-        self._saved, self._may_grant_access = saved, may_grant_access
+        self._saved, self._may_grant_access, self._timeout_s = saved, may_grant_access, timeout_s
         self._plans: dict[str, RestorePlan] = {}
         self._host_access: dict[str, AccessPlan] = {}
         self._attempted: set[str] = set()
         self._stopped: dict[str, frozenset[str]] = {}
         self.damage: dict[str, str] = {}
-        """What is wrong with the backup of each app that was restored from its older copy instead."""
-        self.unusable: dict[str, FormationError] = {}
-        """Why the restore of each app's newer backup cannot be planned."""
-        self._sources: dict[str, Source | None] = {}
-        """Where each compared app is restored from. None: the cluster, or the node's targets."""
+        """What is wrong with the backup of each app that continues from its older copy instead."""
+        self._compared: set[str] = set()
+        self._newer: dict[str, Source] = {}
+        """The source of each saved backup that is newer than its app's copy."""
 
     def origin_of(self, item: Stranded) -> str:
         """Say what a planned item continues from."""
-        if self._sources.get(item.app) is None:
+        if item.app not in self._newer:
             return origin_text(item.taken_ms)
-        return f"from its backup of {_age_text(item.taken_ms)} ago, which is newer than its copy"
+        return f"from its backup of {age_text(item.taken_ms)} ago, which is newer than its copy"
+
+    def notes(self) -> Iterator[str]:
+        """Yield what else the owner should know about the planned restores."""
+        for app, plan in self._plans.items():
+            contents = [f"its backup has {plan.found.contents}"] if plan.found.source is not None else []
+            yield from (f"{app}: {text}" for text in (*contents, *plan.folders.notes, *plan.notes))
+
+    def damage_warnings(self) -> list[str]:
+        """Name the apps whose copies are used, although they have newer backups."""
+        return [
+            f"{app} continues from its older copy, because its last backup is damaged: {damage}"
+            for app, damage in self.damage.items()
+        ]
 
     def consequences(self) -> list[str]:
         """Return what the owner must confirm about the backups, host folders and permissions of the planned apps."""
@@ -114,9 +135,10 @@ class AppRecovery(StrandedRecovery):
     def _with_copy(self, item: Stranded) -> Stranded:
         lost, members = self._stranded(), [vm for vm in self._vms() if item.app and app_of(vm) == item.app]
         shares = (share for vm in members if vm["vm_id"] in lost for share in vm["spec"]["shares"])
-        if item.app not in self._sources:
+        if item.app not in self._compared:
             self._stopped[item.app] = frozenset(service_of(vm) for vm in members if is_left_stopped(vm))
-            self._sources[item.app] = self._plan_newer_backup(item.app)
+            self._plan_newer_backup(item.app)
+            self._compared.add(item.app)
         if item.app not in self._plans and not any(is_folder_name(share["name"]) for share in shares):
             planned = super()._with_copy(item)
             if item.app not in self._host_access and any(map(_is_on_host, members)):
@@ -131,18 +153,22 @@ class AppRecovery(StrandedRecovery):
             self._plans[item.app] = self._plan_restore(item.app, None)
         return replace(item, taken_ms=self._plans[item.app].taken_ms)
 
-    def _plan_newer_backup(self, app: str) -> Source | None:
-        """Plan the restore of an app's saved backup, and return its source, unless the copies are as good."""
+    def _plan_newer_backup(self, app: str) -> None:
+        """Plan the restore of an app's saved backup, unless the copies are as good. Only damage gives its data up."""
         if self._saved is None or (found := self._saved.own_backup(app)) is None:
-            return None
+            return
         if not is_newer(found.backup, data_times_ms(self._session(app), self._saved.key)):
-            return None
+            return
         try:
             self._plans[app] = self._plan_restore(app, self._saved.source)
+        except _DAMAGE as exc:
+            self.damage[app] = _first_line(exc)
         except FormationError as exc:
-            self.unusable[app] = exc
-            return None
-        return self._saved.source
+            hints = (exc.hint, "to use the older copy, run formation recover without --from")
+            message = f"its backup is newer than its copy, but cannot be used: {exc.message}"
+            raise ConflictError(message, hint="; or ".join(filter(None, hints))) from exc
+        else:
+            self._newer[app] = self._saved.source
 
     def _restore_all(self) -> dict[str, FormationError]:
         """Restore the planned apps, and return the errors of those that are not back."""
@@ -163,26 +189,29 @@ class AppRecovery(StrandedRecovery):
     def _restore(self, app: str) -> None:
         """A target's backup is chosen if it is newer than the copy, but may be damaged."""
         if app in self._attempted:
-            self._plans[app] = self._plan_restore(app, CLUSTER if app in self.damage else self._sources[app])
+            self._plans[app] = self._plan_again(app, CLUSTER if app in self.damage else self._newer.get(app))
         self._attempted.add(app)
         try:
             self._apply_restore(self._plans[app])
-        except (NotFoundError, DecodeError, DamagedDataError) as exc:
+        except _DAMAGE as exc:
             if (plan := self._plan_from_copy(app)) is None:
                 raise
-            self._plans[app], self.damage[app] = plan, exc.message.partition("\n")[0]
+            self._plans[app], self.damage[app] = plan, _first_line(exc)
             self._apply_restore(plan)
 
     def _plan_from_copy(self, app: str) -> RestorePlan | None:
         """Return None if the copy was tried already, is missing, or needs a permission that the owner has not confirmed."""
-        confirmed = self._plans[app]
-        if confirmed.found.source is None:
+        if self._plans[app].found.source is None:
             return None
         try:
-            plan = self._plan_restore(app, CLUSTER)
+            return self._plan_again(app, CLUSTER)
         except FormationError:
             return None
-        return plan if set(_access_questions(plan)).issubset(_access_questions(confirmed)) else None
+
+    def _plan_again(self, app: str, source: Source | None) -> RestorePlan:
+        plan, confirmed = self._plan_restore(app, source), _access_questions(self._plans[app])
+        check_confirmed(_access_questions(plan), confirmed)
+        return plan
 
     def _plan_restore(self, app: str, source: Source | None) -> RestorePlan:
         session, saved = self._session(app), self._saved
@@ -201,7 +230,7 @@ class AppRecovery(StrandedRecovery):
         if plan.objection is not None:
             raise plan.objection
         session, report = self._session(plan.name), self.report.about(plan.name)
-        restore_with_settings(session, Restore(session, plan, report, None), report, lambda: None)
+        restore_with_settings(session, Restore(session, plan, report, self._timeout_s), report, lambda: None)
 
     def _session(self, app: str) -> AppSession:
         return AppSession(self._api, lambda: self._signer, app)
@@ -209,6 +238,10 @@ class AppRecovery(StrandedRecovery):
 
 def _is_on_host(vm: ShownVm) -> bool:
     return "on_host" in (vm["spec"].get("guest") or {})
+
+
+def _first_line(error: FormationError) -> str:
+    return error.message.partition("\n")[0]
 
 
 def _access_questions(plan: RestorePlan) -> tuple[str, ...]:
@@ -219,8 +252,4 @@ def origin_text(taken_ms: int) -> str:
     """Say what a VM or a volume continues from."""
     if not taken_ms:
         return "from its image, with a new root disk"
-    return f"from a copy that is {_age_text(taken_ms)} old"
-
-
-def _age_text(taken_ms: int) -> str:
-    return format_duration(max(0, int(time.time()) - taken_ms // 1000))
+    return f"from a copy that is {age_text(taken_ms)} old"

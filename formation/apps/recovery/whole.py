@@ -39,10 +39,10 @@ class Recovery:
           may_grant_access: otherwise no file is written, and an app that needs new access to the host stays down.
           is_attended: as for `HomeRecovery`.
         """
-        self._account, self._timeout_s = account, timeout_s
+        self._account = account
         self._doubts = wait_until_losses_are_noticed(account.api)
         saved = read_saved() if read_saved else None
-        self._lost = lost = LostMachines(account, saved, may_grant_access=may_grant_access)
+        self._lost = lost = LostMachines(account, saved, may_grant_access=may_grant_access, timeout_s=timeout_s)
         home = None
         if saved is not None:
             home = HomeRecovery(
@@ -87,7 +87,7 @@ class Recovery:
         unreadable = self._home.unreadable.items() if self._home else ()
         notes = self._home.notes if self._home else self._lost.unread_targets()
         failures = (f"{name} cannot come back: {error.message}" for name, error in unreadable)
-        return [*self._doubts, *self._lost.warnings(), *notes, *failures, *(self._projects.warnings if self._projects else ())]
+        return [*self._doubts, *self._lost.warnings, *notes, *failures, *(self._projects.warnings if self._projects else ())]
 
     def describe(self) -> Iterator[str]:
         """Yield the lines of the plan."""
@@ -109,7 +109,7 @@ class Recovery:
         if self._home is not None:
             self._home.begin(account)
         if may_start:
-            shortfalls = self._lost.apply(report, timeout_s=self._timeout_s, skipped=self._from_target)
+            shortfalls = self._lost.apply(report, skipped=self._from_target)
         else:
             shortfalls = [Shortfall("the apps of the lost machine are not started yet", "formation recover")]
         if self._home is not None:

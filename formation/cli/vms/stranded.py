@@ -42,8 +42,8 @@ def recover_all(cli: Cli, *, yes: bool, no_wait: bool, timeout_s: float) -> int:
         recovery.report = Reporter(on_progress)
         items = recovery.apply(items)
         late = {} if no_wait else recovery.wait_until_back(items, timeout_s)
-    for app, damage in recovery.damage.items():
-        cli.out.warn(f"{app} continues from its older copy, because its last backup is damaged: {damage}")
+    for text in recovery.damage_warnings():
+        cli.out.warn(text)
     if not cli.out.is_for_people:
         _print(cli, items)
     failed = [item for item in items if item.problem]

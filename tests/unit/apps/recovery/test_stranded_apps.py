@@ -95,6 +95,17 @@ def test_the_copy_is_not_used_while_a_backup_may_still_arrive_or_if_it_needs_a_f
     assert Home({"wiki": []}, backup_error=error, copy_questions=questions).outcomes() == {("wiki", "failed")}
 
 
+def test_a_second_attempt_gets_no_permission_that_the_owner_has_not_confirmed():
+    class ChangingHome(Home):
+        def _plan_restore(self, app, source):
+            plan = super()._plan_restore(app, source)
+            plan.access.questions = ("opens the LAN",) if self.attempts else ()
+            return plan
+
+    outcomes = ChangingHome({"auth": ["ldap"], "ldap": []}).outcomes()
+    assert outcomes == {("auth", "it needs another confirmation: opens the LAN"), ("ldap", BACKUP_MS)}
+
+
 def test_only_apps_on_the_host_are_asked_for_it_and_one_that_fails_stops_no_other(monkeypatch):
     class MixedHome(Home):
         def _vms(self):
