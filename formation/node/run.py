@@ -23,7 +23,7 @@ import trio
 
 from formation.core.errors import ConflictError, FormationError, HostError, UsageError
 from formation.core.files.departure import DEPARTURE_FILE_NAME
-from formation.core.linux.heap import tune_allocator
+from formation.core.linux.heap import GC_THRESHOLD, tune_allocator
 from formation.net.home_address.kernel import KernelAddresses
 from formation.net.host.cleanup import remove_end, unused_ends
 from formation.net.ingress.haproxy.process import stop_all
@@ -45,9 +45,6 @@ DEPARTURE_POLL_S = 1.0
 # Anyone who could write to the images or the cache could choose what guests run.
 _UMASK_MIN = 0o022
 _END_SIGNALS = (signal.SIGTERM, signal.SIGINT)
-# The default threshold costs up to a third of the state layer's throughput (52-68k instead of 70-78k operations per second).
-# Long-lived objects are also frozen after start-up.
-_GC_THRESHOLD = 100_000
 # Each commit switches to a thread and back, and each switch can wait this long for the GIL. The default of 5 ms would dominate
 # write latency under load.
 _SWITCH_INTERVAL_S = 0.0005
@@ -59,7 +56,7 @@ async def run_node(settings: NodeSettings, *, on_ready: Callable[[Node], None] |
     Raises:
       UsageError, HostError, ConflictError: the node cannot start.
     """
-    gc.set_threshold(_GC_THRESHOLD)
+    gc.set_threshold(GC_THRESHOLD)
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     tune_allocator()
     os.umask(os.umask(_UMASK_MIN) | _UMASK_MIN)

@@ -9,6 +9,7 @@ line every half second.
 
 from __future__ import annotations
 
+import gc
 import json
 import logging
 import os
@@ -25,6 +26,7 @@ import trio
 from formation.core.crypto.keys import KeyPair
 from formation.core.errors import FormationError
 from formation.core.ids import NodeId
+from formation.core.linux.heap import GC_THRESHOLD, return_memory_when_idle, tune_allocator
 from formation.node.observability.logs import set_up_logs
 from formation.p2p.libp2p import gater as libp2p_admission
 from formation.p2p.libp2p.host import make_libp2p_transport
@@ -68,7 +70,9 @@ def make_service(key: KeyPair, known: dict[NodeId, tuple[str, ...]], linked: set
 
 
 async def run_victim() -> None:
-    """Serve until stdin ends."""
+    """Serve until stdin ends, and manage the memory as a node does."""
+    gc.set_threshold(GC_THRESHOLD)
+    tune_allocator()
     # Lower than the default, so that attackers can use up all connections during a test.
     libp2p_admission.CONNECTION_COUNT_MAX = CONNECTION_COUNT_MAX
     honest = {FIRST.node_id, SECOND.node_id}
@@ -92,6 +96,7 @@ async def run_victim() -> None:
     service.subscribe_topic(TOPIC, validate, heard.take)
     async with trio.open_nursery() as nursery:
         addresses = await nursery.start(service.run)
+        nursery.start_soon(return_memory_when_idle)
         first_host = transport._host
         say({"address": addresses[0]})
         async for line in trio.lowlevel.FdStream(os.dup(0)):

@@ -59,7 +59,7 @@ PATIENCE_S = 30.0
 CLOSE_S = 10.0
 # HELD_SIZE_MAX_BYTES plus Python's overhead.
 RSS_GROWTH_MAX_MIB = 400
-RSS_LEFT_MAX_MIB = 100
+LEFT_MAX = {"rss_mib": 100, "fd_count": 5, "task_count": 30}
 LOG_LINES_MAX = 400
 HUNG_UP = (BaseLibp2pError, trio.BrokenResourceError, trio.ClosedResourceError, OSError)
 """Errors that the libraries raise when the victim closes the connection."""
@@ -611,17 +611,15 @@ async def test_honest_peers_are_served_during_attacks(tmp_path: Path) -> None:
             )
             assert now["is_first_host"], "the victim restarted its libp2p host"
             assert now["rss_mib"] < start["rss_mib"] + RSS_GROWTH_MAX_MIB
-        # A leak is permanent, but closing connections takes a while on a busy machine.
+        # A leak is permanent, but closing connections and returning memory take a while.
         with trio.move_on_after(90):
             while True:
                 end = await stage.figures()
-                if end["fd_count"] <= start["fd_count"] + 5 and end["task_count"] <= start["task_count"] + 30:
+                if not (leaks := {name: end[name] for name, left in LEFT_MAX.items() if end[name] > start[name] + left}):
                     break
                 await trio.sleep(0.5)
         print(f"start {start}\nend {end}")
-        assert end["fd_count"] <= start["fd_count"] + 5
-        assert end["task_count"] <= start["task_count"] + 30
-        assert end["rss_mib"] <= start["rss_mib"] + RSS_LEFT_MAX_MIB
+        assert not leaks
         assert stage.victim.returncode is None
     log = (tmp_path / "victim.log").read_text().splitlines()
     levels = Counter(json.loads(line).get("level") if line.startswith("{") else "text" for line in log)

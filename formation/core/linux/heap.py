@@ -20,6 +20,9 @@ CPU_SHARE_MAX = 0.25
 # Transfers allocate buffers of 1 to 4 MiB. With glibc's own thresholds, each would be mapped and unmapped, or trimmed away.
 MAPPED_SIZE_MIN_BYTES = 8 << 20
 FREE_SIZE_MAX_BYTES = 32 << 20
+# The default threshold costs up to a third of the state layer's throughput (52-68k instead of 70-78k operations per second).
+# Long-lived objects are also frozen after start-up.
+GC_THRESHOLD = 100_000
 # From malloc.h.
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 
