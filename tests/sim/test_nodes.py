@@ -42,6 +42,7 @@ REGRESSIONS = {
     "a second up follows a release that waits for a lost machine": 8840040,
     "a stopped service fails over with its app VM": 19_000_000,
     "an app VM moves while a full disk holds up the restore of a volume": 19_000_034,
+    "a point's only holder is destroyed during the restore of a volume": 29_000_145,
 }
 # Three nodes, with a failover and an update.
 REPLAYED_SEED = 1323

@@ -17,7 +17,7 @@ import structlog
 import trio
 
 from formation.core.clock import NS_PER_MS, Clock
-from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError
+from formation.core.errors import ConflictError, FormationError, NotFoundError, QuorumError, UnavailableError
 from formation.core.event import DiskReturned, Event
 from formation.core.event.volumes import VolumePurged, VolumeReleased, VolumeTaken
 from formation.core.failover import is_declined
@@ -244,13 +244,26 @@ class NamedVolumes:
             await self.on_changed()
             log.info("volume.moved_in", vm_id=vm_id, volume=name, disk_id=volume.disk_id)
         elif volume.point is not None and self._is_point_wanted(record, volume):
-            async with self._restored(record, volume.source_name or name, volume.point) as path:
-                await self.hypervisor.move_volume_in(vm_id, name, path)
+            await self._bring_point(record, volume, volume.point)
         elif volume.disk_id and not self.retention.has_started_empty(record):
             raise NotFoundError(
                 f"the data of volume {name} is not on this node, and it has no copy; see formation disk list, or give it up "
                 f"with formation volume recover {name} --empty"
             )
+
+    async def _bring_point(self, record: VmRecord, volume: VolumeRecord, point: PointRef) -> None:
+        """The point's only holder may be lost for good, while this node still has the file that the point was to replace."""
+        name = volume.name
+        try:
+            async with self._restored(record, volume.source_name or name, point) as path:
+                await self.hypervisor.move_volume_in(record.vm_id, name, path)
+        except UnavailableError as exc:
+            former = [disk_id for disk_id, origin in self.retention.origins.items() if origin.volume_id == volume.volume_id]
+            if not (former := [disk_id for disk_id in former if self._has_file(disk_id, volume)]):
+                raise
+            disk_id = former[0] if len(former) == 1 else "ID"
+            fix = f"for its former data, take its app down, and run formation volume recover {name} --disk {disk_id}"
+            raise UnavailableError(f"cannot restore volume {name}: {exc.message}; {fix}", hint=exc.hint) from exc
 
     async def take_back(self, record: VmRecord, name: str, point: PointRef, vm: BootedVm | None = None) -> None:
         """Restore one of an app VM's unnamed volumes, and retain its present file. Raises `FormationError`."""

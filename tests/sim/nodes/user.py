@@ -3,6 +3,7 @@
 import copy
 import json
 import math
+import re
 from base64 import b64decode
 from itertools import count
 
@@ -185,3 +186,11 @@ class User:
                 can_fail_over = vm.placement and vm.spec.failover_s and shown["copies"]["point"]
                 if (node_id in destroyed and not can_fail_over) or self._originals(vm.vm_id):
                     await self.recover(service)
+                elif destroyed and (named := re.search(r"formation volume recover (\S+) --disk (disk-\w+)", vm.status.reason)):
+                    await self._undo_restore(*named.groups())
+
+    async def _undo_restore(self, name, disk_id):
+        """The only holder of the point was destroyed before the volume had arrived."""
+        await self._run("down", lambda cloud: cloud.apps.down(APP, timeout_s=TIMEOUT_S, on_progress=self._show))
+        await self._run(f"volume recover {name}", lambda cloud: cloud.volumes.recover_from_disk(name, disk_id))
+        await self.up()
