@@ -43,6 +43,7 @@ REGRESSIONS = {
     "a stopped service fails over with its app VM": 19_000_000,
     "an app VM moves while a full disk holds up the restore of a volume": 19_000_034,
     "a point's only holder is destroyed during the restore of a volume": 29_000_145,
+    "a VM without automatic copies fails over to the holder of an older point": 49_000_149,
 }
 # Three nodes, with a failover and an update.
 REPLAYED_SEED = 1323

@@ -266,6 +266,10 @@ class Keys:
                 continue
             if record.placement is None or record.placement.node_id == self._node_id or record.status.has is None:
                 wanted |= {backup_set.set_id, backup_set.head.set_id if backup_set.head else ""}
+            # A failover goes back to an older point if the holders of the newer ones are lost.
+            is_holder = any(self._node_id in point.holders for point in backup_set.points)
+            if is_holder and self._may_be_standby(record, self._node_id):
+                wanted.add(backup_set.set_id)
         for record in view.vms():
             is_ours = record.placement is None or record.placement.node_id == self._node_id
             if is_ours and record.vm_id not in held and record.spec.named_volumes and (replaced := self._replaced_by(record)):
