@@ -13,6 +13,7 @@ from formation.core.linux.architecture import AMD64, ARM64, Architecture
 from formation.core.model.workload.container import APP_VM_VOLUME_COUNT_MAX, CONTAINERS_VARIABLE
 from formation.pack import guest
 from formation.pack.base.agent_binary import compile_agent, find_compiler
+from formation.pack.base.guest_runtime import agent_sources
 from formation.pack.fs.cpio import regular_file, write_cpio
 from formation.pack.guest import VmGuestConfig, vm_config_cpio
 from formation.pack.pull.resolver import LocalImage
@@ -42,8 +43,7 @@ def context(tmp_path: Path) -> Path:
 
 
 def probe_cpio(folder: Path, architecture: Architecture) -> bytes:
-    sources = {name: (Path(guest.__file__).parent / name).read_bytes() for name in ("agent.h", "home.c", "setup/layers.c")}
-    sources["main.c"] = Path(__file__).with_name("layer_probe.c").read_bytes()
+    sources = agent_sources() | {"main.c": Path(__file__).with_name("layer_probe.c").read_bytes()}
     folder.mkdir()
     return write_cpio([regular_file("layer_probe", compile_agent(sources, folder, find_compiler(architecture, CACHE)), 0o755)])
 
