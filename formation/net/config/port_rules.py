@@ -52,6 +52,9 @@ _RESETS_WITH_VALID_CHECKSUM = "; ".join(
 )
 
 _PORT = "meta l4proto . th dport"
+_CONNECTION = "ip saddr . tcp sport . tcp dport"
+# In the milliseconds between two transactions. Any further connection goes to the hypervisor's listener.
+_BEGUN_COUNT_MAX = 4096
 # Any socket matches. A guest would send its datagrams for the internet through its first interface.
 _UNLESS_SERVED = f"socket transparent <= 1 accept; meta l4proto udp ip saddr != {{ {', '.join(LAN_NETWORKS)} }} accept"
 STANDBY_PROBE = f"table ip formation_probe {{ chain standby {{ {_UNLESS_SERVED}; }}; }}\ndelete table ip formation_probe\n"
@@ -131,7 +134,9 @@ def clear_mesh_rules() -> str:
     return f"table inet {MESH_TABLE}\ndelete table inet {MESH_TABLE}\n"
 
 
-def write_host_rules(wanted: Publication, *, table: str, link: str, has_nat: bool, exempt: Collection[Connection]) -> str:
+def write_host_rules(
+    wanted: Publication, *, table: str, link: str, has_nat: bool, exempt: Collection[Connection], arriving: Collection[int] = ()
+) -> str:
     """Return one transaction that replaces the host's tables. There is one per family, because `dup` requires that.
 
     Args:
@@ -139,12 +144,15 @@ def write_host_rules(wanted: Publication, *, table: str, link: str, has_nat: boo
       has_nat: whether the host translates addresses. Translated connections stay on the user-mode path, because replies from
         the veth would not be translated back.
       exempt: connections that the hypervisor's listener accepted, and that stay with it.
+      arriving: TCP ports of which only new connections are diverted. The others can then be listed, without missing one.
     """
     ports = [_key(port) for guest in wanted.guests for port in guest.ports]
     has_udp = any(guest.has_udp for guest in wanted.guests)
     # The rule turns on the host's connection tracking, whose reassembly fragmented datagrams need. It is omitted if possible.
     translated = "ct status & (snat | dnat) != 0 accept" if has_nat or has_udp else ""
     kept = _set(f"{address} . {client_port} . {port}" for address, client_port, port in sorted(exempt))
+    new_ports = _set(map(str, sorted(arriving)))
+    begun = f"set begun {{ typeof {_CONNECTION}; flags dynamic; size {_BEGUN_COUNT_MAX}; }}" if arriving else ""
 
     def divert(family: str, address: IPv4Address | IPv6Address, skips: Iterable[str], next_hop: str, others: str = "") -> str:
         to_address = "" if address.is_unspecified else f"{family} daddr {address}"
@@ -168,14 +176,17 @@ def write_host_rules(wanted: Publication, *, table: str, link: str, has_nat: boo
     skips = (
         f"ip saddr {_LOOPBACK_ALIAS}/8 drop",
         translated,
-        f"ip saddr . tcp sport . tcp dport {kept} accept" if exempt else "",
+        f"{_CONNECTION} {kept} accept" if exempt else "",
+        f"tcp dport {new_ports} tcp flags & (syn | ack) == syn add @begun {{ {_CONNECTION} }}" if arriving else "",
+        f"tcp dport {new_ports} {_CONNECTION} != @begun accept" if arriving else "",
     )
     others = [f"meta pkttype broadcast {_PORT} {_set(ports)} goto broadcast"] if ports and wanted.ipv4.is_unspecified else []
     standby = _standby_ports(wanted)
     others += (f"meta pkttype host {to} {_PORT} {_set(_key(port) for _, port in standby[to])} goto standby" for to in standby)
     readdressed = "; ".join(f"meta l4proto udp ip saddr {lan.network} ip daddr set {lan.ip} goto guest" for lan in wanted.lans)
     rules = f"""{clear_host_rules(table)}
-table ip {table} {{{divert("ip", wanted.ipv4, skips, str(GATEWAY_IPV4), "; ".join(others))}
+table ip {table} {{
+  {begun}{divert("ip", wanted.ipv4, skips, str(GATEWAY_IPV4), "; ".join(others))}
   chain standby {{
     {_UNLESS_SERVED if standby else ""}
     goto guest

@@ -13,8 +13,9 @@ import contextlib
 import os
 import struct
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
+from functools import partial
 from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from itertools import islice
 from pathlib import Path
@@ -24,6 +25,7 @@ import trio
 from formation.core.errors import HostError
 from formation.core.linux.interfaces import running_names
 from formation.core.linux.syscalls import OwnedFd
+from formation.core.spec import PortMap
 from formation.net.config.firewall import TAP_PREFIX
 from formation.net.config.port_rules import (
     MESH_TABLE,
@@ -99,6 +101,8 @@ class KernelPorts:
         self._can_stand_by: bool | None = None
         self._written: dict[Path, str] = {}
         """The rules that this process last wrote, by namespace."""
+        self._tcp_ports: set[int] | None = None
+        """Those that may have connections on the path; None if an earlier process has written its rules."""
         self._applied: tuple[Publication, list[bytes]] | None = None
         """The last publication, with the generations of both rule sets; None if it must be checked again."""
 
@@ -141,11 +145,22 @@ class KernelPorts:
             for name, value in _MESH_SETTINGS.items():
                 write_setting(self._namespace, f"/proc/sys/net/{name}", value)
         await self._widen_taps(wanted)
-        ports = {port.host_port for guest in wanted.guests for port in guest.ports if port.transport == "tcp"}
-        exempt = await trio.to_thread.run_sync(_accepted_connections, ports)
-        rules = write_host_rules(wanted, table=self._table, link=self._link, has_nat=firewall.has_nat, exempt=exempt)
-        await self._write(_HERE, self._table, rules)
+        exempt = await self._divert(wanted, firewall)
         self._applied = None if exempt else state
+
+    async def _divert(self, wanted: Publication, firewall: HostFirewall) -> frozenset[Connection]:
+        """Write the host's rules, and return the connections that stay with a listener."""
+        ports = _tcp_ports(port for guest in wanted.guests for port in guest.ports)
+        write = partial(write_host_rules, wanted, table=self._table, link=self._link, has_nat=firewall.has_nat)
+        known = self._tcp_ports if self._table in firewall.tables else set()
+        exempt = await trio.to_thread.run_sync(_accepted_connections, ports)
+        # A listener goes on accepting connections until the rules are in place, and the guest would reset those.
+        if known is not None and (arriving := ports - known):
+            await self._write(_HERE, self._table, write(exempt=exempt, arriving=arriving))
+            exempt = await trio.to_thread.run_sync(_accepted_connections, ports)
+        self._tcp_ports = ports | _tcp_ports(each.port for guest in wanted.guests for each in guest.standby)
+        await self._write(_HERE, self._table, write(exempt=exempt))
+        return exempt
 
     async def remove(self) -> None:
         """Remove the path. Idempotent.
@@ -249,6 +264,10 @@ async def remove_orphaned_rules() -> None:
 
 def _link_of(name: str) -> str:
     return _LINK_PREFIX + name[len(_LINK_PREFIX) :]
+
+
+def _tcp_ports(ports: Iterable[PortMap]) -> set[int]:
+    return {port.host_port for port in ports if port.transport == "tcp"}
 
 
 def _accepted_connections(ports: Collection[int]) -> frozenset[Connection]:

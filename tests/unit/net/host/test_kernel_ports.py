@@ -7,6 +7,7 @@ import json
 import os
 import pickle
 import secrets
+import select
 import socket
 import struct
 import subprocess
@@ -50,11 +51,19 @@ NODE = """
 import pickle, sys, trio
 from pathlib import Path
 from formation.core.errors import HostError
-from formation.net.host.kernel_ports import KernelPorts
+from formation.net.host import kernel_ports
 
-ports = KernelPorts(Path(sys.argv[1]))
+def list_connections(ports, original=kernel_ports._accepted_connections):
+    found = original(ports)
+    if pauses:
+        print("listed", flush=True)
+        pickle.load(sys.stdin.buffer)
+    return found
+
+kernel_ports._accepted_connections = list_connections
+ports = kernel_ports.KernelPorts(Path(sys.argv[1]))
 while sys.stdin.buffer.peek():
-    wanted = pickle.load(sys.stdin.buffer)
+    wanted, pauses = pickle.load(sys.stdin.buffer)
     try:
         trio.run(ports.apply, wanted) if wanted else trio.run(ports.remove)
         print(flush=True)
@@ -108,11 +117,11 @@ class Lab:
     guests: dict[str, Path]
     node: subprocess.Popen[bytes]
 
-    def publish(self, wanted: Publication | None) -> str:
-        """Apply a publication, and return the error, if any."""
+    def publish(self, wanted: Publication | None, *, pauses: bool = False) -> str:
+        """Apply a publication, and return the error, if any. After a pause, which returns "listed", another call goes on."""
         assert self.node.stdin is not None
         assert self.node.stdout is not None
-        self.node.stdin.write(pickle.dumps(wanted))
+        self.node.stdin.write(pickle.dumps((wanted, pauses)))
         self.node.stdin.flush()
         line = self.node.stdout.readline()
         assert line, "the node has crashed"
@@ -449,6 +458,25 @@ async def test_the_path_is_repaired_without_breaking_the_hypervisors_connections
     run(lab.host, "ip", "link", "delete", "fp" + lab.mesh.name[2:])
     assert lab.publish(None) == ""
     assert run(lab.host, "nft", "list ruleset").stdout == ""
+
+
+@pytest.mark.parametrize("before", [None, replace(EVERYWHERE, guests=(guest_of("a", UDP),))], ids=["first", "further"])
+async def test_no_connection_breaks_while_its_port_moves_to_the_path(lab: Lab, before: Publication | None) -> None:
+    assert lab.publish(before) == ""
+    with ExitStack() as stack:
+        hypervisor = stack.enter_context(listener(lab.host, "0.0.0.0", TCP.host_port))
+        service = stack.enter_context(listener(lab.guests["a"], "0.0.0.0", TCP.guest_port))
+        servers, pairs = [], []
+        while (result := lab.publish(EVERYWHERE, pauses=True)) == "listed":
+            client = stack.enter_context(bound(lab.client, socket.SOCK_STREAM, CLIENT4))
+            client.connect((HOST4, TCP.host_port))
+            servers += select.select((hypervisor, service), (), (), DEADLINE_S)[0]
+            pairs.append((client, stack.enter_context(servers[-1].accept()[0])))
+        for client, accepted in pairs:
+            accepted.settimeout(DEADLINE_S)
+            client.sendall(b"x")
+            assert accepted.recv(1) == b"x"
+        assert (result, servers) == ("", [hypervisor, service])
 
 
 @pytest.mark.parametrize("lab", [1], indirect=True)
