@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-import ssl
 from base64 import b64encode
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
@@ -21,6 +20,7 @@ from urllib.request import HTTPHandler, HTTPSHandler, OpenerDirector, ProxyHandl
 from xml.etree.ElementTree import Element, ParseError, fromstring
 
 from formation.backup.target.location import Access, parse_location
+from formation.core.crypto.trust_store import default_context
 from formation.core.errors import DeniedError, FormationError, NotFoundError, UnavailableError
 from formation.core.units import MIB
 
@@ -54,7 +54,7 @@ class Bucket:
         self._prefix = prefix and f"{prefix}/"
         # Unlike the default opener, this one follows no redirect.
         self._opener = OpenerDirector()
-        for handler in (ProxyHandler(), HTTPHandler(), HTTPSHandler(context=ssl.create_default_context())):
+        for handler in (ProxyHandler(), HTTPHandler(), HTTPSHandler(context=default_context())):
             self._opener.add_handler(handler)
 
     def lock(self) -> Lock | None:

@@ -11,6 +11,8 @@ import ssl
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
+from ssl import create_default_context
+from typing import Any
 
 from formation.core.errors import UsageError
 
@@ -41,13 +43,25 @@ def trusted_files() -> list[str]:
     return [path for path in dict.fromkeys((_host_bundle(), os.environ.get("SSL_CERT_FILE"))) if path]
 
 
+def default_context(*arguments: Any, **options: Any) -> ssl.SSLContext:
+    """Like `ssl.create_default_context`, but it also trusts those of the `trusted_files` that can be read."""
+    context = create_default_context(*arguments, **options)
+    # From Python 3.13, this flag rejects many private authorities that curl accepts.
+    context.verify_flags &= ~ssl.VerifyFlags.VERIFY_X509_STRICT
+    for path in trusted_files():
+        with suppress(OSError):
+            context.load_verify_locations(cafile=path)
+    return context
+
+
 def trust_as_the_host_does() -> None:
     """Set the defaults of a worker process, whose libraries use requests or the standard library, and take no TLS context."""
     # Clients on other systems import this module too.
     from formation.core.linux.syscalls import memfd_create
 
-    # From Python 3.13, the libraries set this flag, which rejects many private authorities that curl accepts.
+    # urllib3 sets this flag itself.
     ssl.VERIFY_X509_STRICT = ssl.VERIFY_DEFAULT  # type: ignore[misc]
+    ssl.create_default_context = ssl._create_default_https_context = default_context
     paths = [*trusted_files(), *filter(None, map(os.environ.get, ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE")))]
     paths += filter(None, os.environ.get("SSL_CERT_DIR", "").split(os.pathsep))
     certificates = []

@@ -63,7 +63,7 @@ async def test_a_call_arrives_and_its_result_is_reported(nursery, url, status):
     assert received == ["/secret" if is_heartbeat else TEXT]
 
 
-@pytest.mark.parametrize("scheme", ["jsons", pytest.param("https", marks=deep)])
+@pytest.mark.parametrize("scheme", ["jsons", "https"])
 async def test_a_private_authority_is_trusted_once_the_host_trusts_it(nursery, tmp_path, monkeypatch, scheme):
     async def serve(stream):
         with suppress(trio.BrokenResourceError):
