@@ -173,7 +173,7 @@ def write_host_rules(
     meta l4proto tcp @th,104,8 set {_RST} accept
   }}"""
 
-    skips = (
+    skips: tuple[str, ...] = (
         f"ip saddr {_LOOPBACK_ALIAS}/8 drop",
         translated,
         f"{_CONNECTION} {kept} accept" if exempt else "",
