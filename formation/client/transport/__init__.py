@@ -260,11 +260,10 @@ def _dial_known(address: Address, timeout_s: float | None) -> TlsSocket:
     """Connect over TLS and verify the certificate against the system's certificate authorities."""
     import ssl
 
-    context = ssl.create_default_context()
-    # Python 3.13 sets this flag, and then rejects a private authority as `openssl req -x509` creates it.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    from formation.core.crypto.trust_store import default_context
+
     try:
-        return _dial(address, context, timeout_s)
+        return _dial(address, default_context(), timeout_s)
     except ssl.SSLCertVerificationError as exc:
         raise DeniedError(
             f"the certificate of {address.host}:{address.port} is not signed by a trusted authority: {exc.verify_message}",

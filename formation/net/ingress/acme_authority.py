@@ -26,8 +26,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from josepy.json_util import field
 from josepy.jwa import ES256
 from josepy.jwk import JWK, JWKEC
+from requests.adapters import HTTPAdapter
 
-from formation.core.crypto.trust_store import ca_file
+from formation.core.crypto.trust_store import ca_file, default_context
 from formation.core.errors import HostError, UsageError
 from formation.core.files.atomic_write import replace_durably
 from formation.core.files.user_file import read_user_text
@@ -55,6 +56,18 @@ class _ReplacingOrder(messages.NewOrder):
     """An order that names the certificate that it renews (RFC 9773 section 5)."""
 
     replaces: str = field("replaces")
+
+
+class _HostTrust(HTTPAdapter):
+    """Accepts the authorities that the host trusts, besides those in the file that a request names."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._context = default_context()
+
+    def build_connection_pool_key_attributes(self, request: Any, verify: Any, cert: Any = None) -> Any:
+        host, pool = super().build_connection_pool_key_attributes(request, verify, cert)
+        return host, {**pool, "ssl_context": self._context}
 
 
 class _Network(client.ClientNetwork):
@@ -157,6 +170,7 @@ class Authority:
 
     def _connect(self) -> client.ClientV2:
         self._network.verify_ssl = _trusted_roots()
+        self._network.session.mount("https://", _HostTrust())
         return client.ClientV2(client.ClientV2.get_directory(self._directory, self._network), self._network)
 
     def _log_in(self, authority: client.ClientV2) -> JWK:

@@ -25,8 +25,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from formation.net.ingress.acme_authority import RETRY_AFTER_S_MAX, AccountBinding, parse_retry_after
+from formation.net.ingress.acme_authority import RETRY_AFTER_S_MAX, AccountBinding, Authority, parse_retry_after
 from formation.net.ingress.acme_client import LOOK_S, PROBE_S, RETRY_S_MIN, Acme
+from tests.private_authority import authoritys_certificate, respond, serve_tls
 from tests.unit.net.ingress.world import HOST, asked, free_port, write_certificate
 
 URL = "https://authority.example/"
@@ -238,6 +239,29 @@ async def test_renewal_information_is_refreshed_when_the_authority_says(
         assert len(authority.sent(path)) == request_count
     assert [order.get("replaces") for order in authority.sent("new-order")] == [None, CERTIFICATE_ID, None]
     assert acme.errors() == {}
+
+
+@pytest.mark.parametrize("where", ["SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "the host's store"])
+async def test_a_private_authority_is_trusted_once_the_host_trusts_it(nursery, tmp_path, monkeypatch, where):
+    """`SSL_CERT_FILE` adds to the host's store: it may be there for a registry."""
+    certificate = authoritys_certificate(tmp_path / "own.pem")
+    port = await serve_tls(nursery, certificate, partial(respond, 200, b"{}"))
+    for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("SSL_CERT_FILE", str(authoritys_certificate(tmp_path / "other.pem")))
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+
+    def ask():
+        authority = Authority(f"https://127.0.0.1:{port}/dir", key_path=tmp_path / "key", binding=None)
+        return authority.renewal_time(certificate.read_bytes())
+
+    with pytest.raises(Exception, match="CERTIFICATE_VERIFY_FAILED"):
+        await trio.to_thread.run_sync(ask)
+    if where.isupper():
+        monkeypatch.setenv(where, str(certificate))
+    else:
+        monkeypatch.setattr("formation.core.crypto.trust_store._BUNDLES", [str(certificate)])
+    assert await trio.to_thread.run_sync(ask) is None
 
 
 @pytest.mark.slow

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import datetime
 import os
 import re
 import ssl
@@ -12,16 +11,11 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from formation.client.keystore import Signer
 from formation.client.node import Client
@@ -29,6 +23,7 @@ from formation.client.transport import discover_node, parse_address
 from formation.core.crypto.keys import KeyPair, write_key_file
 from formation.core.errors import DeniedError, UsageError
 from formation.node.features.api.feature import serve_remote_api
+from tests.private_authority import authoritys_certificate
 from tests.unit.node import nodes as nodes_
 from tests.unit.node.nodes import OTHER, USER, Nodes, running
 from tests.unit.pack.images import HELLO
@@ -206,23 +201,3 @@ async def test_a_ca_certificate_is_accepted_only_for_a_ca_address(tmp_path: Path
         await ask(Client(f"{bare}#ca:{node_id}", find_signer=lambda: Signer(USER.account_id, USER)), "/v1/status")
         with pytest.raises(DeniedError, match="has no node certificate"):
             await ask(Client(address, find_signer=lambda: Signer(USER.account_id, USER)), "/v1/status")
-
-
-def authoritys_certificate(path: Path) -> Path:
-    """Write a certificate for 127.0.0.1 that names no node, its authority's, and its key. Neither passes strict validation."""
-    key, authority_key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
-    name, issuer = (x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, text)]) for text in ("a server", "an authority"))
-    now = datetime.datetime.now(datetime.UTC)
-    certificate = (
-        x509.CertificateBuilder(issuer, name, key.public_key(), 2, now, now + datetime.timedelta(days=1))
-        .add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))]), critical=False)
-        .sign(authority_key, hashes.SHA256())
-    )
-    authority = (
-        x509.CertificateBuilder(issuer, issuer, authority_key.public_key(), 1, now, now + datetime.timedelta(days=1))
-        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        .sign(authority_key, hashes.SHA256())
-    )
-    secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    path.write_bytes(certificate.public_bytes(Encoding.PEM) + authority.public_bytes(Encoding.PEM) + secret)
-    return path

@@ -4,15 +4,13 @@ import email
 import email.policy
 import json
 import re
-import ssl
-from contextlib import suppress
 from functools import partial
 
 import pytest
 import trio
 
 from formation.node.owner.sender import Call, send
-from tests.unit.node.http.test_remote_api import authoritys_certificate
+from tests.private_authority import authoritys_certificate, serve_tls
 
 pytestmark = pytest.mark.slow
 deep = pytest.mark.deep("network")
@@ -63,17 +61,11 @@ async def test_a_call_arrives_and_its_result_is_reported(nursery, url, status):
     assert received == ["/secret" if is_heartbeat else TEXT]
 
 
-@pytest.mark.parametrize("scheme", ["jsons", "https"])
-async def test_a_private_authority_is_trusted_once_the_host_trusts_it(nursery, tmp_path, monkeypatch, scheme):
-    async def serve(stream):
-        with suppress(trio.BrokenResourceError):
-            await serve_http([], 200, stream)
-
-    certificate, context = authoritys_certificate(tmp_path / "own.pem"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(certificate)
-    (listener,) = await nursery.start(partial(trio.serve_ssl_over_tcp, serve, 0, context, host="127.0.0.1"))
-    port = listener.transport_listener.socket.getsockname()[1]
-    call = Call(url=f"{scheme}://127.0.0.1:{port}/", is_heartbeat=scheme == "https", body=TEXT)
+@pytest.mark.parametrize("url", ["jsons://{}/", "https://{}/", "mailtos://{}?mode=ssl&from=node@example.com&to=me@example.com"])
+async def test_a_private_authority_is_trusted_once_the_host_trusts_it(nursery, tmp_path, monkeypatch, url):
+    certificate = authoritys_certificate(tmp_path / "own.pem")
+    port = await serve_tls(nursery, certificate, partial(serve_mail if url.startswith("mail") else serve_http, [], 200))
+    call = Call(url=url.format(f"127.0.0.1:{port}"), is_heartbeat=url.startswith("http"), body=TEXT)
     assert await send(call) == "the server's certificate is not trusted"
     monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
     assert await send(call) == ""

@@ -20,7 +20,7 @@ from formation.pack.oci import registry as registry_module
 from formation.pack.oci.registry import Registry
 from formation.pack.oci.registry_auth import parse_challenge
 from formation.pack.store.blobs import BlobStore
-from tests.unit.node.http.test_remote_api import authoritys_certificate
+from tests.private_authority import authoritys_certificate
 from tests.unit.pack.container_images import NEEDS_REGISTRY, Layout, make_tar, member, running_registry
 
 BLOB = bytes(range(256)) * 20_000

@@ -3,9 +3,8 @@
 import json
 import os
 import shutil
-import ssl
 import time
-from contextlib import closing, suppress
+from contextlib import closing
 from datetime import datetime
 from functools import partial
 from urllib.parse import quote
@@ -29,9 +28,9 @@ from formation.node.features.backups.targets.settings import StoredTarget
 from formation.node.features.backups.targets.upkeep.bucket import EVERY_MS, tend_bucket
 from formation.node.features.backups.targets.upkeep.findings import target_notes, target_problems
 from formation.node.features.backups.targets.upkeep.routine import is_sweep_due
+from tests.private_authority import authoritys_certificate, respond, serve_tls
 from tests.target_servers import KEY_ID, SECRET, Relay, minio_server
 from tests.unit.backup.real_target import WRITER
-from tests.unit.node.http.test_remote_api import authoritys_certificate
 
 deep = pytest.mark.deep("backups")
 OTHER = "0" * 16
@@ -169,15 +168,8 @@ def test_any_response_gives_a_result_or_an_error_of_ours(status, content):
 
 
 async def test_a_private_authority_is_trusted_once_the_host_trusts_it(nursery, tmp_path, monkeypatch):
-    async def serve(stream):
-        with suppress(trio.BrokenResourceError):
-            await stream.receive_some()
-            await stream.send_all(b"HTTP/1.0 404 X\r\nContent-Length: 0\r\n\r\n")
-
-    certificate, context = authoritys_certificate(tmp_path / "own.pem"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(certificate)
-    (listener,) = await nursery.start(partial(trio.serve_ssl_over_tcp, serve, 0, context, host="127.0.0.1"))
-    port = listener.transport_listener.socket.getsockname()[1]
+    certificate = authoritys_certificate(tmp_path / "own.pem")
+    port = await serve_tls(nursery, certificate, partial(respond, 404, b""))
     access = Access(location=f"s3:https://127.0.0.1:{port}/safe", key_id=KEY_ID, secret=SECRET)
     with pytest.raises(UnavailableError):
         await trio.to_thread.run_sync(Bucket(access).lock)
