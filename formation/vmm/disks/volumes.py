@@ -258,12 +258,16 @@ class NamedVolumes:
             async with self._restored(record, volume.source_name or name, point) as path:
                 await self.hypervisor.move_volume_in(record.vm_id, name, path)
         except UnavailableError as exc:
-            former = [disk_id for disk_id, origin in self.retention.origins.items() if origin.volume_id == volume.volume_id]
-            if not (former := [disk_id for disk_id in former if self._has_file(disk_id, volume)]):
+            former = [
+                disk_id
+                for disk_id, origin in self.retention.origins.items()
+                if origin.volume_id == volume.volume_id and self._has_file(disk_id, volume)
+            ]
+            if not former:
                 raise
-            disk_id = former[0] if len(former) == 1 else "ID"
-            fix = f"for its former data, take its app down, and run formation volume recover {name} --disk {disk_id}"
-            raise UnavailableError(f"cannot restore volume {name}: {exc.message}; {fix}", hint=exc.hint) from exc
+            choice = former[0] if len(former) == 1 else "ID, with an id from formation disk list"
+            fix = f"for older data instead, take its app down, and run formation volume recover {name} --disk {choice}"
+            raise UnavailableError(f"volume {name} waits for its data: {exc.message}; {fix}", hint=exc.hint) from exc
 
     async def take_back(self, record: VmRecord, name: str, point: PointRef, vm: BootedVm | None = None) -> None:
         """Restore one of an app VM's unnamed volumes, and retain its present file. Raises `FormationError`."""

@@ -10,7 +10,7 @@ from formation.core.event import (
 from formation.core.failover import EMPTY_DISKS
 from formation.core.model.workload.reasons import RESTORED
 from formation.core.spec import Cordon, Desired
-from formation.vmm.copies.keys import SWEEP_S
+from formation.vmm.copies.keys import KEEP_UNUSED_S, SWEEP_S
 from tests.runner.tiers import sweep
 from tests.sim.machines import cluster
 from tests.unit.node.features.vms.test_restore import DATA, commit, copied_vm, desire, reason, standby
@@ -57,6 +57,25 @@ async def test_a_vm_without_copies_still_fails_over_after_it_was_moved(tmp_path,
         await eventually(lambda: nodes.holder(vm_id) != target, 120)
         await nodes.settle(vm_id)
         assert EMPTY_DISKS in reason(nodes, vm_id)
+
+
+async def test_a_vm_without_copies_fails_over_to_the_holder_of_an_older_point(tmp_path, autojump_clock):
+    async with cluster(tmp_path) as nodes:
+        vm_id = await nodes.run_vm(failover_s=20, volumes=(DATA,))
+        rows, home = [], nodes.holder(vm_id)
+        first, second = [index for index in range(4) if index not in (home, nodes.seen_by)][:2]
+        for target in (first, second):
+            rows.append(nodes.write(vm_id))
+            await desire(nodes, vm_id, Desired.STOPPED)
+            await nodes[nodes.holder(vm_id)].vmm.move_vm(vm_id, nodes.keys[target].node_id)
+            await desire(nodes, vm_id, Desired.RUNNING)
+        await trio.sleep(KEEP_UNUSED_S + 2 * SWEEP_S)
+        await nodes.cut_power(second)
+        await trio.sleep(200)
+        assert "cannot restore point 2 yet" in reason(nodes, vm_id)
+        await nodes.settle(vm_id, 300)
+        assert (nodes.holder(vm_id), nodes.rows(vm_id)) == (first, rows[:1])
+        assert "skipped point 2" in reason(nodes, vm_id)
 
 
 async def test_a_drain_moves_a_stopped_vm_to_its_holder_unless_it_has_snapshots(tmp_path, autojump_clock):
