@@ -101,8 +101,8 @@ class KernelPorts:
         self._can_stand_by: bool | None = None
         self._written: dict[Path, str] = {}
         """The rules that this process last wrote, by namespace."""
-        self._tcp_ports: set[int] | None = None
-        """Those that may have connections on the path; None if an earlier process has written its rules."""
+        self._diverted_tcp: set[int] | None = None
+        """The ports that may have connections on the path; None if an earlier process has written its rules."""
         self._applied: tuple[Publication, list[bytes]] | None = None
         """The last publication, with the generations of both rule sets; None if it must be checked again."""
 
@@ -152,13 +152,13 @@ class KernelPorts:
         """Write the host's rules, and return the connections that stay with a listener."""
         ports = _tcp_ports(port for guest in wanted.guests for port in guest.ports)
         write = partial(write_host_rules, wanted, table=self._table, link=self._link, has_nat=firewall.has_nat)
-        known = self._tcp_ports if self._table in firewall.tables else set()
+        known = self._diverted_tcp if self._table in firewall.tables else set()
         exempt = await trio.to_thread.run_sync(_accepted_connections, ports)
         # A listener goes on accepting connections until the rules are in place, and the guest would reset those.
         if known is not None and (arriving := ports - known):
             await self._write(_HERE, self._table, write(exempt=exempt, arriving=arriving))
             exempt = await trio.to_thread.run_sync(_accepted_connections, ports)
-        self._tcp_ports = ports | _tcp_ports(each.port for guest in wanted.guests for each in guest.standby)
+        self._diverted_tcp = ports | _tcp_ports(each.port for guest in wanted.guests for each in guest.standby)
         await self._write(_HERE, self._table, write(exempt=exempt))
         return exempt
 
