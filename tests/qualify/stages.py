@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -65,9 +66,10 @@ def fresh_seeds(draw: int) -> Iterator[range]:
 
 
 def _batch(seeds: range) -> Piece:
+    options = (f"--first-seed={seeds[0]}", f"--seeds={len(seeds)}", f"--jobs={os.cpu_count()}", "--keep-going")
     return Piece(
         name=f"seeds {seeds[0]} to {seeds[-1]}",
-        command=_module("tests.sim.nodes", f"--first-seed={seeds[0]}", f"--seeds={len(seeds)}", "--keep-going"),
+        command=_module("tests.sim.nodes", *options),
         expected_s=4 * len(seeds),
         passed_count=len(seeds),
         failure=r"^(seed \d+):",

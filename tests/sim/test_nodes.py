@@ -110,6 +110,16 @@ def test_a_job_keeps_its_secrets_if_the_deploying_machine_is_destroyed():
     assert not any("no reachable node has the VM's secrets" in run(plan).describe(has_logs=True) for plan in variants(24707))
 
 
+@pytest.mark.deep("seeds")
+def test_a_sweep_on_two_cores_names_the_seed_that_failed():
+    seed = MUTATIONS["no-retention"].seed
+    options = (f"--first-seed={seed}", "--seeds=2", "--jobs=2", "--mutation=no-retention", "--keep-going")
+    command = (sys.executable, "-m", "tests.sim.nodes", *options)
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout.startswith(f"seed {seed}: writes: ")) == (1, True)
+    assert "\n2 seeds, " in done.stdout
+
+
 def test_another_process_repeats_the_trace():
     def replay():
         command = (sys.executable, "-m", "tests.sim.nodes", "--seed", str(REPLAYED_SEED))

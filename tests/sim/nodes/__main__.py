@@ -5,10 +5,16 @@ import os
 import sys
 import time
 import traceback
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+from types import SimpleNamespace
 
 from tests.sim.nodes.mutations import MUTATIONS
 from tests.sim.nodes.plan import draw_plan
 from tests.sim.nodes.run import run
+
+# Workers inherit it, because its functions cannot be pickled.
+_sweep = SimpleNamespace()
 
 
 def main(module, run_seed, mutations):
@@ -22,6 +28,7 @@ def main(module, run_seed, mutations):
     parser.add_argument("--seeds", type=int, default=10, help="number of seeds")
     parser.add_argument("--step", type=int, default=1, help="10 runs only the seeds with the same last digit")
     parser.add_argument("--keep-going", action="store_true", help="print one line for each failure, and continue")
+    parser.add_argument("--jobs", type=int, default=1, help="number of seeds that run at once")
     parser.add_argument("--mutation", choices=list(mutations), help="break this rule of the product")
     options = parser.parse_args()
     seeds = (
@@ -29,23 +36,35 @@ def main(module, run_seed, mutations):
         if options.seed is None
         else [options.seed]
     )
-    began_s, failed_count = time.process_time(), 0
-    for seed in seeds:
-        try:
-            result = run_seed(seed, mutations.get(options.mutation))
-        except Exception:  # noqa: BLE001 - reported with its seed
-            failure = traceback.format_exc()
-        else:
-            failure = result.check and f"{result.check}: {result.message}"
-            if options.seed is not None or (failure and not options.keep_going):
-                print(result.describe(has_logs=options.logs, module=module))
-        if failure:
-            failed_count += 1
-            print(f"seed {seed}: {failure}", flush=True)
-            if not options.keep_going:
-                return 1
-    print(f"{len(seeds)} seeds, {failed_count} failed, {(time.process_time() - began_s) / len(seeds):.2f} s of CPU each")
+    vars(_sweep).update(module=module, run_seed=run_seed, mutation=mutations.get(options.mutation), options=options)
+    total_s, failed_count = 0, 0
+    with ProcessPoolExecutor(options.jobs, mp_context=get_context("fork")) as pool:
+        for seed, (failure, trace, cpu_s) in zip(seeds, (pool.map if options.jobs > 1 else map)(_try, seeds), strict=True):
+            total_s += cpu_s
+            if trace:
+                print(trace)
+            if failure:
+                failed_count += 1
+                print(f"seed {seed}: {failure}", flush=True)
+                if not options.keep_going:
+                    pool.shutdown(cancel_futures=True)
+                    return 1
+    print(f"{len(seeds)} seeds, {failed_count} failed, {total_s / len(seeds):.2f} s of CPU each")
     return int(failed_count > 0)
+
+
+def _try(seed):
+    """Return the seed's failure, its trace if that is wanted, and its CPU time."""
+    began_s, trace, options = time.process_time(), "", _sweep.options
+    try:
+        result = _sweep.run_seed(seed, _sweep.mutation)
+    except Exception:  # noqa: BLE001 - reported with its seed
+        failure = traceback.format_exc()
+    else:
+        failure = result.check and f"{result.check}: {result.message}"
+        if options.seed is not None or (failure and not options.keep_going):
+            trace = result.describe(has_logs=options.logs, module=_sweep.module)
+    return failure, trace, time.process_time() - began_s
 
 
 if __name__ == "__main__":
