@@ -115,6 +115,16 @@ def docker(directory: Path, engine: Engine) -> Product:
 
 @pytest.fixture(scope="module")
 def formation(directory: Path, registry: LocalRegistry, engine: Engine) -> Iterator[Product]:
+    yield from _node(directory, registry, engine)
+
+
+@pytest.fixture(scope="module")
+def second_formation(directory: Path, registry: LocalRegistry, engine: Engine) -> Iterator[Product]:
+    """A node keeps the data of bind mounts after `down --volumes`, so it can play each scenario only once."""
+    yield from _node(directory, registry, engine)
+
+
+def _node(directory: Path, registry: LocalRegistry, engine: Engine) -> Iterator[Product]:
     """One node. Its Dockerfiles are built by the same engine."""
     draft = Draft("one", (("n1", ("/ip4/127.0.0.1/tcp/0",)),))
     mirrors = f'registry_mirrors = ["docker.io={registry.host}", "docker.io=none"]'
@@ -151,7 +161,8 @@ def test_on_formation(scenario: Scenario, formation: Product) -> None:
 
 
 @SCENARIOS
-def test_on_the_host(scenario: Scenario, formation: Product) -> None:
+def test_on_the_host(scenario: Scenario, second_formation: Product) -> None:
+    formation = second_formation
     if (
         any("memory.max" in step.command for step in scenario.steps)
         and "memory" not in find_view(OnHost(), is_privileged=False).controllers
