@@ -26,8 +26,9 @@ def test_override_and_the_most_host_folders():
               first: {{driver_opts: {{type: none, o: bind, device: {folders[0]}}}}}
         """
         project = lan.project("films", text)
-        assert "blocked" in attic.formation("plan", "--check", cwd=project.parent, status=2).stdout
-        assert "--write-override" in attic.formation("up", "--yes", cwd=project, status=2).stderr
+        assert "asks for host-kernel" in attic.formation("plan", "--check", cwd=project.parent).stdout
+        assert "blocked" in attic.formation("plan", "--check", "--in-vm", cwd=project.parent, status=2).stdout
+        assert "--write-override" in attic.formation("up", "--yes", "--in-vm", cwd=project, status=2).stderr
         attic.formation("plan", "--write-override", cwd=project)
         attic.formation("up", "--yes", cwd=project)
         script = 'for each in /media/*; do cp "$each/name" "$each/seen"; done; cd "/old films"; cat seen; ! touch seen'
