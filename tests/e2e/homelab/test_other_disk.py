@@ -31,7 +31,8 @@ def test_data_stays_in_place_if_the_user_says_so() -> None:
             options = {"cwd": project, "env": node.env | {"CI": ""}, "timeout": TIMEOUT_S, "check": True}
             reader = threading.Thread(target=drain, args=(terminal,), daemon=True)
             reader.start()
-            subprocess.run((*node.enter, *PROGRAM, "up"), stdin=side, stderr=side, **options)
+            # Without KVM, a plain `up` would first offer the host's kernel.
+            subprocess.run((*node.enter, *PROGRAM, "up", "--in-vm"), stdin=side, stderr=side, **options)
 
         node.formation("compose", "exec", "-T", "web", "cp", "/data/old", "/data/new", cwd=project)
         assert (project / "data/new").read_text() == "old"
