@@ -168,9 +168,10 @@ STATUS_FIELDS: tuple[Column[Status], ...] = (
     Column("Voters", lambda s: "\n".join(map(_voter, s["state"]["voters"]))),
     Column("State", _state),
     Column("Peers", _peers, style=lambda s: "red" if _peers(s).startswith("CUT OFF") else ""),
-    Column("Address", lambda s: "\n".join(map(home_address_text, s.get("home_addresses", ())))),
     Column("Host", _host),
     Column("VMs", _vms),
     Column("Restores", _restores),
+    # Scripts read CSV by position, so newer fields come last.
+    Column("Address", lambda s: "\n".join(map(home_address_text, s.get("home_addresses", ())))),
     Column("Upgrade", _trial_period),
 )
