@@ -44,6 +44,7 @@ REGRESSIONS = {
     "an app VM moves while a full disk holds up the restore of a volume": 19_000_034,
     "a point's only holder is destroyed during the restore of a volume": 29_000_145,
     "a VM without automatic copies fails over to the holder of an older point": 49_000_149,
+    "an app fails over after down and up, before its new VM has a point": 29_000_345,
 }
 # Three nodes, with a failover and an update.
 REPLAYED_SEED = 1323

@@ -34,7 +34,7 @@ from formation.core.errors import DeniedError, FormationError, NotFoundError, Un
 from formation.core.event import KeysSealed
 from formation.core.event.copies import SEALED_COUNT_MAX
 from formation.core.ids import NodeId
-from formation.core.model.copies import BackupSet, SealedKeys
+from formation.core.model.copies import BackupSet, Point, SealedKeys
 from formation.core.model.restriction import permits
 from formation.core.own_names import own_name
 from formation.core.spec import VmRecord
@@ -267,8 +267,7 @@ class Keys:
             if record.placement is None or record.placement.node_id == self._node_id or record.status.has is None:
                 wanted |= {backup_set.set_id, backup_set.head.set_id if backup_set.head else ""}
             # A failover goes back to an older point if the holders of the newer ones are lost.
-            is_holder = any(self._node_id in point.holders for point in backup_set.points)
-            if is_holder and self._may_be_standby(record, self._node_id):
+            if self._stands_by_with(record, backup_set.points):
                 wanted.add(backup_set.set_id)
         for record in view.vms():
             is_ours = record.placement is None or record.placement.node_id == self._node_id
@@ -277,6 +276,10 @@ class Keys:
         for volume in view.volumes():
             placement = view.claim(volume.vm_id) if volume.taken_ms else None
             if volume.point is not None and (volume.node_id if placement is None else placement.node_id) == self._node_id:
+                wanted.add(volume.point.set_id)
+            # Until a VM has a point of its own, its failover needs that of the volume's former VM.
+            user, point = view.vm(volume.vm_id), view.volume_point(volume)
+            if user and point and volume.point and self._stands_by_with(user, (point,)):
                 wanted.add(volume.point.set_id)
         needed = ((each.owner, one) for each in view.workflows() for one in each.scope.points if one.node_id == self._node_id)
         owners = {backup_set.set_id: backup_set.owner for backup_set in sets}
@@ -320,6 +323,10 @@ class Keys:
 
     def _may_be_standby(self, record: VmRecord, node_id: str) -> bool:
         return bool(record.spec.failover_s) and self._is_permitted(record, node_id)
+
+    def _stands_by_with(self, record: VmRecord, points: Sequence[Point]) -> bool:
+        """Whether this node holds one of these points, and may take the VM over from it."""
+        return any(self._node_id in point.holders for point in points) and self._may_be_standby(record, self._node_id)
 
     def _may_keep_key(self, record: VmRecord, recipient: str) -> bool:
         if recipient.startswith(_FOR_CLONE):

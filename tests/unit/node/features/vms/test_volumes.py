@@ -289,6 +289,24 @@ async def test_a_vm_that_fails_over_keeps_its_named_volume(tmp_path, autojump_cl
         assert (nodes.holder(second), nodes.rows(second)) == (new_home, rows)
 
 
+async def test_the_next_vm_fails_over_before_it_has_a_point_of_its_own(tmp_path, autojump_clock):
+    async with cluster(tmp_path) as nodes:
+        first, row = await first_user(nodes, on=None, copies=COPIES, failover_s=20)
+        home = nodes.holder(first)
+        await trio.sleep(30)
+        await nodes.submit(VmDeleted(), first)
+        second = await request(nodes, "second", copies=COPIES, failover_s=20)
+        # As while its data is still arriving.
+        with nodes[home].vmm.copies.copier.suspended(second):
+            await nodes.settle(second)
+            await trio.sleep(60)
+            assert (nodes.holder(second), volume(nodes).point.set_id) == (home, first)
+            await nodes.cut_power(home)
+        await eventually(lambda: nodes.holder(second) != home)
+        await nodes.settle(second)
+        assert nodes.rows(second) == [row]
+
+
 async def _two_points(nodes):
     """Return a VM, the number of its point with one row, and that row. A later point has two."""
     first, row = await first_user(nodes, copies=COPIES, on=None)
