@@ -289,12 +289,17 @@ async def test_a_vm_that_fails_over_keeps_its_named_volume(tmp_path, autojump_cl
         assert (nodes.holder(second), nodes.rows(second)) == (new_home, rows)
 
 
-async def test_the_next_vm_fails_over_before_it_has_a_point_of_its_own(tmp_path, autojump_clock):
+KEYS_ARE_GONE = pytest.mark.xfail(strict=True, reason="a holder deletes the keys while the volume has no VM")
+
+
+@pytest.mark.parametrize("down_s", [0, pytest.param(60, marks=KEYS_ARE_GONE)])
+async def test_the_next_vm_fails_over_before_it_has_a_point_of_its_own(tmp_path, autojump_clock, down_s):
     async with cluster(tmp_path) as nodes:
         first, row = await first_user(nodes, on=None, copies=COPIES, failover_s=20)
         home = nodes.holder(first)
         await trio.sleep(30)
         await nodes.submit(VmDeleted(), first)
+        await trio.sleep(down_s)
         second = await request(nodes, "second", copies=COPIES, failover_s=20)
         # As while its data is still arriving.
         with nodes[home].vmm.copies.copier.suspended(second):
