@@ -6,6 +6,5 @@ from tests.sim.backups.run import run
 from tests.sim.nodes.__main__ import main
 
 if __name__ == "__main__":
-    status = main("tests.sim.backups", run, {name: apply for name, (*_, apply) in (MUTATIONS | FOLDER_MUTATIONS).items()})
-    print(dict(TOTALS))
-    raise SystemExit(status)
+    mutations = {name: apply for name, (*_, apply) in (MUTATIONS | FOLDER_MUTATIONS).items()}
+    raise SystemExit(main("tests.sim.backups", run, mutations, TOTALS))

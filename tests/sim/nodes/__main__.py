@@ -5,6 +5,7 @@ import os
 import sys
 import time
 import traceback
+from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 from types import SimpleNamespace
@@ -17,7 +18,8 @@ from tests.sim.nodes.run import run
 _sweep = SimpleNamespace()
 
 
-def main(module, run_seed, mutations):
+def main(module, run_seed, mutations, totals=None):
+    """`totals` is a counter of what the runs have done, which is printed at the end."""
     if os.environ.get("PYTHONHASHSEED") != "0":
         # The order of sets is part of a run.
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
@@ -37,10 +39,13 @@ def main(module, run_seed, mutations):
         else [options.seed]
     )
     vars(_sweep).update(module=module, run_seed=run_seed, mutation=mutations.get(options.mutation), options=options)
-    total_s, failed_count = 0, 0
+    _sweep.totals = Counter() if totals is None else totals
+    total_s, failed_count, counts = 0, 0, Counter()
     with ProcessPoolExecutor(options.jobs, mp_context=get_context("fork")) as pool:
-        for seed, (failure, trace, cpu_s) in zip(seeds, (pool.map if options.jobs > 1 else map)(_try, seeds), strict=True):
+        results = (pool.map if options.jobs > 1 else map)(_try, seeds)
+        for seed, (failure, trace, cpu_s, counted) in zip(seeds, results, strict=True):
             total_s += cpu_s
+            counts += counted
             if trace:
                 print(trace)
             if failure:
@@ -50,12 +55,15 @@ def main(module, run_seed, mutations):
                     pool.shutdown(cancel_futures=True)
                     return 1
     print(f"{len(seeds)} seeds, {failed_count} failed, {total_s / len(seeds):.2f} s of CPU each")
+    if counts:
+        print(dict(sorted(counts.items())))
     return int(failed_count > 0)
 
 
 def _try(seed):
-    """Return the seed's failure, its trace if that is wanted, and its CPU time."""
+    """Return the seed's failure, its trace if that is wanted, its CPU time, and what it counted."""
     began_s, trace, options = time.process_time(), "", _sweep.options
+    _sweep.totals.clear()
     try:
         result = _sweep.run_seed(seed, _sweep.mutation)
     except Exception:  # noqa: BLE001 - reported with its seed
@@ -64,7 +72,7 @@ def _try(seed):
         failure = result.check and f"{result.check}: {result.message}"
         if options.seed is not None or (failure and not options.keep_going):
             trace = result.describe(has_logs=options.logs, module=_sweep.module)
-    return failure, trace, time.process_time() - began_s
+    return failure, trace, time.process_time() - began_s, _sweep.totals.copy()
 
 
 if __name__ == "__main__":

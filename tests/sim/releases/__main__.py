@@ -7,6 +7,4 @@ from tests.sim.releases.story import TOTALS, run
 
 if __name__ == "__main__":
     mutations = {name: apply for name, (*_, apply) in MUTATIONS.items()}
-    status = main("tests.sim.releases", lambda seed, mutation: run(draw_case(seed), mutation), mutations)
-    print(dict(sorted(TOTALS.items())))
-    raise SystemExit(status)
+    raise SystemExit(main("tests.sim.releases", lambda seed, mutation: run(draw_case(seed), mutation), mutations, TOTALS))
