@@ -7,9 +7,9 @@ with that one's key, so that the same data gives the same objects, which a targe
 2. The runner adds a new key when someone who was given the current one may no longer have it: a former key of the account, a
 former owner, or a node that can no longer be a standby. A node that has run a clone stays trusted while it is a member within
 the VM's restriction, because a new key for each rehearsal would soon fill the set's boxes.
-3. The runner gives its keyrings to the standbys and to a migration's target. Any node gives them to the final lease holder of a
-VM that starts from the set. A node that has no more use for them deletes them, but never because the state lacks the set: the
-state may be damaged or old, and these may then be the only keys.
+3. The runner gives its keyrings to a migration's target. It gives a standby those of the points that the standby holds for a
+failover. Any node gives them to the final lease holder of a VM that starts from the set. A node that has no more use for them
+deletes them, but never because the state lacks the set: the state may be damaged or old, and these may then be the only keys.
 4. A node accepts a keyring from the VM's lease holder, and from anyone else only if the state has it. Sealing is deterministic,
 so a keyring proves itself by reproducing a recorded box.
 5. A node that has a recorded keyring seals it to each of the owner's keys that lacks it.
@@ -34,7 +34,7 @@ from formation.core.errors import DeniedError, FormationError, NotFoundError, Un
 from formation.core.event import KeysSealed
 from formation.core.event.copies import SEALED_COUNT_MAX
 from formation.core.ids import NodeId
-from formation.core.model.copies import BackupSet, Point, SealedKeys
+from formation.core.model.copies import BackupSet, SealedKeys
 from formation.core.model.restriction import permits
 from formation.core.own_names import own_name
 from formation.core.spec import VmRecord
@@ -95,8 +95,8 @@ class Keys:
         self._box = lru_cache(_SEALED_CACHE_COUNT_MAX)(seal_keyring)
         self._shared: dict[str, dict[str, Keyring]] = {}
         """Set id -> node -> the newest keyring that it accepted from this process."""
-        self._fetched: dict[str, tuple[SealedKeys, ...]] = {}
-        """Set id -> its sealed keys when this node, as a standby, last fetched the keyrings."""
+        self._fetched: dict[tuple[str, str], tuple[SealedKeys, ...]] = {}
+        """(set id, VM id) -> the set's sealed keys when this node, as that VM's standby, last fetched the keyrings."""
         self._keep_until_s: dict[str, float] = {}
         self._retry_at_s: dict[tuple[str, str], float] = {}
         """(set id, action) -> the time on trio's clock before which a sweep does not repeat the action."""
@@ -230,12 +230,15 @@ class Keys:
             self._retry_at_s = {key: at_s for key, at_s in self._retry_at_s.items() if at_s > now_s}
             self._keep_until_s = {key: at_s for key, at_s in self._keep_until_s.items() if at_s > now_s}
             sets = {one.set_id: one for one in self._context.state.view.backup_sets()}
-            standing_by = {set_id for set_id, one in sets.items() if self.is_standby(one, self._node_id)}
-            self._fetched = {set_id: boxes for set_id, boxes in self._fetched.items() if set_id in standing_by}
-            wanted = standing_by | self._wanted_by_vms(sets.values())
+            vm_ids = [record.vm_id for record in self._context.state.view.vms()]
+            standing_by = [(set_id, vm_id) for vm_id in vm_ids for set_id in self._failover_sets(vm_id, self._node_id)]
+            self._fetched = {each: self._fetched[each] for each in standing_by if each in self._fetched}
+            wanted = {set_id for set_id, _ in standing_by} | self._wanted_by_vms(sets.values())
             async with trio.open_nursery() as nursery:
-                for set_id in {*self._files.set_ids(), *standing_by}:
+                for set_id in self._files.set_ids():
                     nursery.start_soon(self._maintain, set_id, sets.get(set_id), set_id in wanted)
+                for set_id, vm_id in standing_by:
+                    nursery.start_soon(self._refresh, sets[set_id], vm_id)
 
     # --- maintenance ---
 
@@ -245,9 +248,7 @@ class Keys:
             if backup_set is None and not (view.backup_set_is_removed(set_id) or view.vm_is_deleted(set_id, Level.FINAL)):
                 return
             is_sealed = backup_set is None or await self._seal_to_new_keys(backup_set)
-            if backup_set is not None and self.is_standby(backup_set, self._node_id):
-                await self._refresh(backup_set)
-            elif is_sealed and not is_wanted:
+            if is_sealed and not is_wanted:
                 await self._delete(set_id)
         except FormationError as exc:
             log.warning("copies.keys_not_maintained", set_id=set_id, reason=exc.message)
@@ -266,9 +267,6 @@ class Keys:
                 continue
             if record.placement is None or record.placement.node_id == self._node_id or record.status.has is None:
                 wanted |= {backup_set.set_id, backup_set.head.set_id if backup_set.head else ""}
-            # A failover goes back to an older point if the holders of the newer ones are lost.
-            if self._stands_by_with(record, backup_set.points):
-                wanted.add(backup_set.set_id)
         for record in view.vms():
             is_ours = record.placement is None or record.placement.node_id == self._node_id
             if is_ours and record.vm_id not in held and record.spec.named_volumes and (replaced := self._replaced_by(record)):
@@ -276,10 +274,6 @@ class Keys:
         for volume in view.volumes():
             placement = view.claim(volume.vm_id) if volume.taken_ms else None
             if volume.point is not None and (volume.node_id if placement is None else placement.node_id) == self._node_id:
-                wanted.add(volume.point.set_id)
-            # Until a VM has a point of its own, its failover needs that of the volume's former VM.
-            user, point = view.vm(volume.vm_id), view.volume_point(volume)
-            if user and point and volume.point and self._stands_by_with(user, (point,)):
                 wanted.add(volume.point.set_id)
         needed = ((each.owner, one) for each in view.workflows() for one in each.scope.points if one.node_id == self._node_id)
         owners = {backup_set.set_id: backup_set.owner for backup_set in sets}
@@ -296,15 +290,16 @@ class Keys:
                 await self._context.state.append_event(KeysSealed(sealed_keys=missing[-SEALED_COUNT_MAX:]), set_id)
         return {box.recipient for box in missing} <= {box.recipient for box in backup_set.sealed_keys}
 
-    async def _refresh(self, backup_set: BackupSet) -> None:
-        """As a standby, fetch the runner's keyrings once after each change of the sealed keys."""
-        set_id, placement = backup_set.set_id, self._context.state.view.claim(backup_set.set_id)
-        if placement is None or placement.node_id == self._node_id or self._fetched.get(set_id) == backup_set.sealed_keys:
+    async def _refresh(self, backup_set: BackupSet, vm_id: str) -> None:
+        """As a VM's standby, fetch a set's keyrings from the VM's runner, once after each change of the sealed keys."""
+        set_id, placement = backup_set.set_id, self._context.state.view.claim(vm_id)
+        is_current = self._fetched.get((set_id, vm_id)) == backup_set.sealed_keys
+        if is_current or placement is None or placement.node_id == self._node_id:
             return
-        runner = NodeId(placement.node_id)
-        if self._context.is_live(runner) and self._is_due(set_id, "fetch") and await self._fetch_from(runner, set_id, set_id):
-            self._fetched[set_id] = backup_set.sealed_keys
-            self._retry_at_s.pop((set_id, "fetch"), None)
+        runner, action = NodeId(placement.node_id), f"fetch for {vm_id}"
+        if self._context.is_live(runner) and self._is_due(set_id, action) and await self._fetch_from(runner, set_id, vm_id):
+            self._fetched[set_id, vm_id] = backup_set.sealed_keys
+            self._retry_at_s.pop((set_id, action), None)
 
     async def _delete(self, set_id: str) -> None:
         async with self._lock:
@@ -324,9 +319,20 @@ class Keys:
     def _may_be_standby(self, record: VmRecord, node_id: str) -> bool:
         return bool(record.spec.failover_s) and self._is_permitted(record, node_id)
 
-    def _stands_by_with(self, record: VmRecord, points: Sequence[Point]) -> bool:
-        """Whether this node holds one of these points, and may take the VM over from it."""
-        return any(self._node_id in point.holders for point in points) and self._may_be_standby(record, self._node_id)
+    def _failover_sets(self, vm_id: str, node_id: str) -> set[str]:
+        """Return the sets whose keys a node needs to take a VM over from the points that it holds.
+
+        A failover goes back to an older point if the holders of the newer ones are lost. A named volume's newest point may be
+        that of a former VM. A clone only borrows its points, so its standbys get no keys of the original.
+        """
+        view = self._context.state.view
+        record, own = view.vm(vm_id), view.backup_set(vm_id)
+        if record is None or not self._may_be_standby(record, node_id):
+            return set()
+        held = [(vm_id, own.holders), *((vm_id, point.holders) for point in own.points)] if own else []
+        volumes = (volume for volume in view.volumes_of(vm_id) if volume.vm_id == vm_id and not volume.source_name)
+        held += [(each.point.set_id, point.holders) for each in volumes if each.point and (point := view.volume_point(each))]
+        return {set_id for set_id, holders in held if node_id in holders}
 
     def _may_keep_key(self, record: VmRecord, recipient: str) -> bool:
         if recipient.startswith(_FOR_CLONE):
@@ -348,10 +354,9 @@ class Keys:
         return placement is not None and placement.node_id == node_id and placement.expires_ms > 0
 
     def _may_fetch(self, backup_set: BackupSet, vm_id: str, caller: str) -> bool:
-        if vm_id == backup_set.set_id:
-            is_our_standby = self._holds_lease(vm_id, self._node_id) and self.is_standby(backup_set, caller)
-            return is_our_standby or self._holds_lease(vm_id, caller)
-        if is_volume_source(self._context.state.view, backup_set, vm_id):
+        if self._holds_lease(vm_id, self._node_id) and backup_set.set_id in self._failover_sets(vm_id, caller):
+            return True
+        if vm_id == backup_set.set_id or is_volume_source(self._context.state.view, backup_set, vm_id):
             return self._holds_lease(vm_id, caller)
         own = self._context.state.view.backup_set(vm_id, Level.FINAL)
         is_source = own is not None and own.head is not None and own.head.set_id == backup_set.set_id

@@ -24,6 +24,7 @@ from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.spec import Desired, VolumeSpec
 from formation.node.features.volumes.disks import DiskPermit
 from formation.pack.guest import AGENT_PROGRAM
+from formation.vmm.copies.keys import KEEP_UNUSED_S
 from formation.vmm.lifecycle import reconciler
 from formation.vmm.machine.steps import Step
 from formation.vmm.plan import next_step
@@ -289,10 +290,7 @@ async def test_a_vm_that_fails_over_keeps_its_named_volume(tmp_path, autojump_cl
         assert (nodes.holder(second), nodes.rows(second)) == (new_home, rows)
 
 
-KEYS_ARE_GONE = pytest.mark.xfail(strict=True, reason="a holder deletes the keys while the volume has no VM")
-
-
-@pytest.mark.parametrize("down_s", [0, pytest.param(60, marks=KEYS_ARE_GONE)])
+@pytest.mark.parametrize("down_s", [0, 60])
 async def test_the_next_vm_fails_over_before_it_has_a_point_of_its_own(tmp_path, autojump_clock, down_s):
     async with cluster(tmp_path) as nodes:
         first, row = await first_user(nodes, on=None, copies=COPIES, failover_s=20)
@@ -310,6 +308,30 @@ async def test_the_next_vm_fails_over_before_it_has_a_point_of_its_own(tmp_path,
         await eventually(lambda: nodes.holder(second) != home)
         await nodes.settle(second)
         assert nodes.rows(second) == [row]
+
+
+@pytest.mark.parametrize("failover_s", [0, 20])
+async def test_a_holder_has_the_keys_of_a_former_vm_only_while_a_failover_needs_them(tmp_path, autojump_clock, failover_s):
+    async with cluster(tmp_path) as nodes:
+        first, _ = await first_user(nodes, on=None, copies=COPIES)
+        home = nodes.holder(first)
+        await trio.sleep(30)
+        await nodes.submit(VmDeleted(), first)
+        second = await request(nodes, "second", copies=COPIES, failover_s=failover_s)
+
+        async def other_readers():
+            others = set(nodes.running) - {home}
+            return {nodes.keys[index].node_id for index in others if await nodes[index].vmm.copies.keys.local(first)}
+
+        with nodes[home].vmm.copies.copier.suspended(second):
+            await nodes.settle(second)
+            await trio.sleep(60)
+            holders = set(nodes[home].state.view.volume_point(volume(nodes)).holders) - {nodes.keys[home].node_id}
+            assert holders
+            assert await other_readers() == (holders if failover_s else set())
+        await copied(nodes)
+        await trio.sleep(KEEP_UNUSED_S)
+        assert await other_readers() == set()
 
 
 async def _two_points(nodes):
