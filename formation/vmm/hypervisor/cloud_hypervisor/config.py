@@ -68,6 +68,8 @@ MEMORY_STEP_MIB = 128
 _REFILL_MS = 1000
 # With an older Landlock (before Linux 6.2), Cloud Hypervisor fails instead of using what there is. The sandbox still applies.
 _LANDLOCK_VERSION_MIN = 3
+# They are off by default since version 54. Without them, the host handles each small packet of the mesh separately.
+_OFFLOADS = {"offload_csum": True, "offload_tso": True, "offload_ufo": True}
 
 
 def program_arguments() -> tuple[str, ...]:
@@ -194,12 +196,12 @@ def tap_config(request: BootRequest) -> list[dict[str, Any]] | None:
     nic = request.nic
     if nic is None:
         return None
-    return [{"id": WORLD_ID, "tap": nic.tap or slirp.TAP, "mac": nic.mac, "num_queues": 2 * nic.queue_count}]
+    return [{"id": WORLD_ID, "tap": nic.tap or slirp.TAP, "mac": nic.mac, "num_queues": 2 * nic.queue_count, **_OFFLOADS}]
 
 
 def mesh_config(nic: MeshNic) -> dict[str, Any]:
     """Build the body of `vm.add-net`. Unlike `vm.create`, that call accepts the tap as a file descriptor."""
-    return {"id": MESH_ID, "mac": nic.mac, "num_queues": 2}
+    return {"id": MESH_ID, "mac": nic.mac, "num_queues": 2, **_OFFLOADS}
 
 
 def restored_net_config(request: BootRequest) -> list[dict[str, Any]] | None:

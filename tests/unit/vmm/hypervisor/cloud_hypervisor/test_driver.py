@@ -281,6 +281,8 @@ async def test_mesh_interface_is_attached_and_survives_a_snapshot(bench: Bench, 
         assert "mesh.0" in info["device_tree"]
         _, net = info["config"]["net"]
         assert (net["id"], net["mac"]) == ("mesh.0", MESH_MAC)
+        # Since version 54, these must be asked for.
+        assert all(each["offload_csum"] and each["offload_tso"] for each in info["config"]["net"])
         with pytest.raises(HostError, match="busy"), open_tap(Path(mesh.namespace), mesh.tap):
             pass
         state = VmDirectory(bench.folder / "vms", VM).read_state()
