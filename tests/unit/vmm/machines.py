@@ -128,7 +128,7 @@ class Bench:
     def request(self, after: bytes = SLEEP, *, text: bytes = GREETING) -> BootRequest:
         kernel, layer = self.folder / "kernel.elf", self.folder / "layer.raw"
         kernel.write_bytes(payload(b"", text, after))
-        # Cloud Hypervisor rejects a disk that is smaller than a sector.
+        # Before version 54, Cloud Hypervisor rejects a disk that is smaller than a sector.
         layer.write_bytes(bytes(4096))
         return BootRequest(
             vm_id=VM,

@@ -491,7 +491,9 @@ class Vmm:
             self.kernel = read(self.config["payload"]["kernel"], "Cannot open kernel file")
             read(self.config["payload"]["initramfs"], "Cannot open initramfs file")
             if not self.kernel.startswith(b"\x7fELF"):
-                raise RefusedError(500, "Cannot load the kernel into memory", "Invalid Elf magic number")
+                cause = "Kernel Loader: Invalid bzImage"
+                loader = f"Kernel Loader: failed to load bzImage kernel image: {cause}"
+                raise RefusedError(500, "Cannot load the kernel into memory", loader, cause)
         for disk in self.config["disks"]:
             self.plug(disk)
         self.open_host_devices()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import os
 import re
 import subprocess
 import sys
@@ -175,9 +174,9 @@ async def test_volume_cannot_be_added_while_its_removal_is_pending(bench: Bench)
 
 async def test_failed_boot_names_each_cause(bench: Bench) -> None:
     request = bench.request()
-    os.truncate(request.layer_paths[0], 100)
+    request.kernel_path.write_bytes(bytes(4096))
     async with bench.run() as hypervisor:
-        with pytest.raises(HostError, match=r"Cannot open disk path: .*: failed to fill whole buffer"):
+        with pytest.raises(HostError, match=r"Cannot load the kernel into memory: .*: Invalid bzImage"):
             await hypervisor.boot_vm(request)
 
 
