@@ -407,23 +407,28 @@ class Keys:
         # Authorize first, so that an unauthorized caller cannot learn whether the keys are here.
         if backup_set is None or not self._may_fetch(backup_set, request.vm_id, caller):
             raise DeniedError("the caller may not have these keys in this node's state", hint="try again in a moment")
-        user = view.vm(request.vm_id)
-        if not (bundle := await self._disclose(backup_set, caller, is_for_clone=bool(user and user.spec.clone_of))):
+        if not (bundle := await self._disclose(backup_set, caller, user=view.vm(request.vm_id))):
             raise NotFoundError("this node does not have the keys")
         return bundle
 
-    async def _disclose(self, backup_set: BackupSet, node_id: NodeId, *, is_for_clone: bool = False) -> bytes:
-        """Seal the keyrings to a node, after recording that it knows them; empty if there are none."""
+    async def _disclose(self, backup_set: BackupSet, node_id: NodeId, *, user: VmRecord | None = None) -> bytes:
+        """Seal the keyrings to a node, after recording that it knows them; empty if there are none.
+
+        Args:
+          user: the VM for which the node needs them. That VM may have continued with this set's key.
+        """
         if not permits(backup_set.only_on, node_id):
             raise DeniedError(
                 f"{own_name(backup_set.name)} is restricted to other nodes", hint=f"formation vm show {backup_set.name}"
             )
+        recipient = _FOR_CLONE + node_id if user and user.spec.clone_of else node_id
         async with self._lock:
-            held = await self._files.get(backup_set.set_id)
-            recipient = _FOR_CLONE + node_id if is_for_clone else node_id
-            if held.known_to and recipient not in held.known_to:
-                await self._files.put(backup_set.set_id, HeldKeys(keyrings=held.keyrings, known_to=held.known_to | {recipient}))
-        return seal_bundle(held.keyrings, node_id) if held.keyrings else b""
+            keyrings = (await self._files.get(backup_set.set_id)).keyrings
+            for set_id in (backup_set.set_id, user.vm_id) if user else (backup_set.set_id,):
+                held = await self._files.get(set_id)
+                if held.known_to and recipient not in held.known_to and held.keyrings[-1] in keyrings:
+                    await self._files.put(set_id, HeldKeys(keyrings=held.keyrings, known_to=held.known_to | {recipient}))
+        return seal_bundle(keyrings, node_id) if keyrings else b""
 
     async def _accept(self, set_id: str, bundle: bytes, *, sender: str) -> None:
         """Store received keyrings. Unless this node is the runner already, it then creates a key before it writes."""

@@ -5,6 +5,7 @@ import json
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from formation import __version__
 from formation.backup.key_bundle import seal_bundle
@@ -332,6 +333,28 @@ async def test_a_holder_has_the_keys_of_a_former_vm_only_while_a_failover_needs_
         await copied(nodes)
         await trio.sleep(KEEP_UNUSED_S)
         assert await other_readers() == set()
+
+
+async def test_a_key_that_the_next_vm_continues_with_is_replaced_when_its_reader_is_no_standby(tmp_path, autojump_clock):
+    async with cluster(tmp_path) as nodes:
+        first, _ = await first_user(nodes, on=None, copies=COPIES)
+        home = nodes.holder(first)
+        await trio.sleep(30)
+        view, copies = nodes[home].state.view, nodes[home].vmm.copies
+        holders = view.volume_point(volume(nodes)).holders
+        (reader,) = (index for index in nodes.running if index != home and nodes.keys[index].node_id in holders)
+        await nodes.submit(VmDeleted(), first)
+        await released(nodes)
+        second = await request(nodes, "first", copies=COPIES, failover_s=20)
+        with copies.copier.suspended(second):
+            await eventually(lambda: view.vm(second))
+            continued = await copies.keys.for_runner(view.vm(second))
+            assert await nodes[reader].vmm.copies.keys.local(first) is None
+            await trio.sleep(60)
+            assert await nodes[reader].vmm.copies.keys.local(first) == continued
+            record = view.vm(second)
+            assert await copies.keys.for_runner(record) == continued
+            assert await copies.keys.for_runner(replace(record, spec=replace(record.spec, failover_s=0))) != continued
 
 
 async def _two_points(nodes):
