@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -12,7 +13,7 @@ import trio
 from formation.backup.keyring import Keyring
 from formation.core.errors import DecodeError
 from formation.core.files.atomic_write import disk_errors, replace_durably, sync_directory
-from formation.core.files.formats import DamagedFileError, encode_file, read_file
+from formation.core.files.formats import DamagedFileError, UnreadableFileError, encode_file, read_file
 from formation.core.ids import is_vm_id
 
 log = structlog.get_logger(__name__)
@@ -54,6 +55,14 @@ class KeyFiles:
         if set_id in self._set_ids and set_id not in self._held:
             self._held.setdefault(set_id, await trio.to_thread.run_sync(self._read, set_id))
         return self._held.get(set_id, HeldKeys())
+
+    async def readable(self) -> list[tuple[str, HeldKeys]]:
+        """Return each set's id and keys, without the sets whose files are inaccessible."""
+        found = []
+        for set_id in self.set_ids():
+            with suppress(UnreadableFileError):
+                found.append((set_id, await self.get(set_id)))
+        return found
 
     async def put(self, set_id: str, held: HeldKeys) -> None:
         """Replace a set's keys durably, or delete them if `held` has none. Raises `HostError`."""

@@ -344,7 +344,7 @@ class Keys:
         return permits(record.spec.only_on, node_id) and view.node(node_id) is not None and view.may_write(node_id)
 
     def is_standby(self, backup_set: BackupSet, node_id: str) -> bool:
-        """Whether a node holds the copies of a VM that may fail over to it."""
+        """Whether a node holds the current copies of a VM that may fail over to it."""
         record = self._context.state.view.vm(backup_set.set_id)
         return record is not None and node_id in _holders_of(backup_set) and self._may_be_standby(record, node_id)
 
@@ -415,7 +415,7 @@ class Keys:
         """Seal the keyrings to a node, after recording that it knows them; empty if there are none.
 
         Args:
-          user: the VM for which the node needs them. That VM may have continued with this set's key.
+          user: the VM for which the node needs them.
         """
         if not permits(backup_set.only_on, node_id):
             raise DeniedError(
@@ -424,14 +424,18 @@ class Keys:
         recipient = _FOR_CLONE + node_id if user and user.spec.clone_of else node_id
         async with self._lock:
             keyrings = (await self._files.get(backup_set.set_id)).keyrings
-            for set_id in (backup_set.set_id, user.vm_id) if user else (backup_set.set_id,):
-                held = await self._files.get(set_id)
+            # Another VM may have continued with this set's key.
+            for set_id, held in await self._files.readable():
                 if held.known_to and recipient not in held.known_to and held.keyrings[-1] in keyrings:
                     await self._files.put(set_id, HeldKeys(keyrings=held.keyrings, known_to=held.known_to | {recipient}))
         return seal_bundle(keyrings, node_id) if keyrings else b""
 
-    async def _accept(self, set_id: str, bundle: bytes, *, sender: str) -> None:
-        """Store received keyrings. Unless this node is the runner already, it then creates a key before it writes."""
+    async def _accept(self, set_id: str, bundle: bytes, *, sender: str, vm_id: str = "") -> None:
+        """Store received keyrings. Unless this node is the runner already, it then creates a key before it writes.
+
+        Args:
+          vm_id: the VM for which they were requested, if that is not the set's own.
+        """
         if self._context.state.view.backup_set(set_id) is None:
             # A restore sends the keys right after it has imported the set through another node.
             await self._context.state.catch_up()
@@ -444,7 +448,7 @@ class Keys:
         if not keyrings:
             raise DeniedError(f"these are not the keys of {own_name(backup_set.name)}", hint="try again in a moment")
         async with self._lock:
-            if not self.is_standby(backup_set, self._node_id):
+            if set_id not in self._failover_sets(vm_id or set_id, self._node_id):
                 self._keep_until_s[set_id] = trio.current_time() + KEEP_UNUSED_S
             held = await self._files.get(set_id)
             if not (new := [keyring for keyring in keyrings if keyring not in held.keyrings]):
@@ -463,7 +467,8 @@ class Keys:
 
     async def _fetch_from(self, node_id: NodeId, set_id: str, vm_id: str) -> bool:
         try:
-            await self._accept(set_id, await self._request(node_id, KeyRequest(set_id, vm_id, b"")), sender=node_id)
+            bundle = await self._request(node_id, KeyRequest(set_id, vm_id, b""))
+            await self._accept(set_id, bundle, sender=node_id, vm_id=vm_id)
         except FormationError as exc:
             log.debug("copies.keys_not_given", set_id=set_id, by=node_id, reason=exc.message)
             return False

@@ -25,7 +25,7 @@ from formation.core.model.copies import CopyPolicy, PointRef
 from formation.core.spec import Desired, VolumeSpec
 from formation.node.features.volumes.disks import DiskPermit
 from formation.pack.guest import AGENT_PROGRAM
-from formation.vmm.copies.keys import KEEP_UNUSED_S
+from formation.vmm.copies.keys import SWEEP_S
 from formation.vmm.lifecycle import reconciler
 from formation.vmm.machine.steps import Step
 from formation.vmm.plan import next_step
@@ -331,7 +331,7 @@ async def test_a_holder_has_the_keys_of_a_former_vm_only_while_a_failover_needs_
             assert holders
             assert await other_readers() == (holders if failover_s else set())
         await copied(nodes)
-        await trio.sleep(KEEP_UNUSED_S)
+        await trio.sleep(2 * SWEEP_S)
         assert await other_readers() == set()
 
 
@@ -355,6 +355,22 @@ async def test_a_key_that_the_next_vm_continues_with_is_replaced_when_its_reader
             record = view.vm(second)
             assert await copies.keys.for_runner(record) == continued
             assert await copies.keys.for_runner(replace(record, spec=replace(record.spec, failover_s=0))) != continued
+
+
+async def test_a_key_that_the_next_vm_continues_with_is_replaced_when_a_node_gets_it_for_another_use(tmp_path, autojump_clock):
+    async with cluster(tmp_path) as nodes:
+        first, _ = await first_user(nodes, copies=COPIES)
+        await copied(nodes)
+        await nodes.submit(VmDeleted(), first)
+        await released(nodes)
+        second = await request(nodes, "first", copies=COPIES)
+        view, copies = nodes[3].state.view, nodes[3].vmm.copies
+        with copies.copier.suspended(second):
+            await eventually(lambda: view.vm(second))
+            continued = await copies.keys.for_runner(view.vm(second))
+            assert continued == await copies.keys.local(first)
+            await copies.keys.hand_over(first, nodes.keys[0].node_id)
+            assert await copies.keys.for_runner(view.vm(second)) != continued
 
 
 async def _two_points(nodes):
