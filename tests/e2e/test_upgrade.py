@@ -95,6 +95,9 @@ def unpack(commit: str, directory: Path, *more: str) -> dict[str, str]:
         # The releases need an older Python only for coincurve, which their libp2p imports and never calls.
         (directory / "coincurve.py").write_text("PublicKey = PrivateKey = None\n")
     add_missing_wrappers(directory / "formation")
+    if (watches := directory / "formation/pack/guest/host/watches.c").exists():
+        # 0.4.0 lacks this line, without which Debian 13 does not compile its guest agent.
+        watches.write_text(watches.read_text().replace("#include <limits.h>", "#include <libgen.h>\n#include <limits.h>"))
     return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
 
 
