@@ -24,8 +24,10 @@ NEEDS_BUILDERS = pytest.mark.skipif(
 def builder_environment(directory: Path, hub_host: str, *, builder: str = "buildah") -> dict[str, str]:
     """Return the variables to add to the environment of `formation`."""
     directory.mkdir(parents=True, exist_ok=True)
+    # By default, the builders of Debian 13 raise root's limits, which a machine that is itself a container may forbid.
+    limits = '[containers]\ndefault_ulimits = ["nofile=1024", "nproc=1024"]\n'
     files = {
-        "CONTAINERS_CONF": f'[engine]\nevents_logger = "none"\nlock_type = "file"\ntmp_dir = "{directory}/tmp"\n',
+        "CONTAINERS_CONF": f'{limits}[engine]\nevents_logger = "none"\nlock_type = "file"\ntmp_dir = "{directory}/tmp"\n',
         # vfs needs no mounts, and works on any file system.
         "CONTAINERS_STORAGE_CONF": f'[storage]\ndriver = "vfs"\ngraphroot = "{directory}/store"\nrunroot = "{directory}/run"\n',
         # A location replaces the registry. After a mirror, the builder would try Docker Hub itself.
