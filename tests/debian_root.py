@@ -76,13 +76,19 @@ def _history() -> str:
 def _install(prefix: Path) -> None:
     prefix.chmod(0o700)
     make_root(root := prefix / "root")
-    # Debian has no micromamba, which some deep parts need, and its Node.js is too old for js-libp2p.
-    for program in filter(None, map(shutil.which, ("micromamba", "node"))):
-        shutil.copy(program, root / "usr/local/bin")
     subprocess.run(command_in(root, "./bootstrap", "install"), check=True)
     # A machine that has a clone has these too.
     subprocess.run(command_in(root, "apt-get", "install", "-qq", "--no-install-recommends", "git", "curl"), check=True)
     (prefix / "complete").touch()
+
+
+def _copy_programs(root: Path) -> None:
+    """Debian has neither Cloud Hypervisor nor micromamba, and its Node.js is too old for js-libp2p."""
+    chosen = {"cloud-hypervisor": os.environ.get("FORMATION_CLOUD_HYPERVISOR")}
+    for name in ("cloud-hypervisor", "micromamba", "node"):
+        if program := shutil.which(chosen.get(name) or name):
+            # Another command may be running the former copy.
+            Path(shutil.copy(program, root / f"usr/local/bin/{name}.{os.getpid()}")).replace(root / "usr/local/bin" / name)
 
 
 def main(command: Sequence[str]) -> None:
@@ -90,6 +96,7 @@ def main(command: Sequence[str]) -> None:
     if os.geteuid() != 0:
         sys.exit("only root can enter another Debian")
     root = prefix_once(f"debian-{SUITE}", "complete", _install) / "root"
+    _copy_programs(root)
     os.execvp("unshare", command_in(root, *(command or ["bash"])))
 
 
