@@ -33,7 +33,7 @@ set -e
 mount -t proc proc /proc
 mount -t devtmpfs dev /dev
 echo /outer/modprobe >/proc/sys/kernel/modprobe
-/outer/modprobe -a virtio_blk virtio_net virtio_rng crc32c_generic ext4 tun bridge
+/outer/modprobe -a virtio_blk virtio_net virtio_rng crc32c_generic ext4 tun bridge loop
 mount -t ext4 /dev/vda /new
 cd /new
 mkdir -p outer mnt
