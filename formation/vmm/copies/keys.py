@@ -434,7 +434,7 @@ class Keys:
         """Store received keyrings. Unless this node is the runner already, it then creates a key before it writes.
 
         Args:
-          vm_id: the VM for which they were requested, if that is not the set's own.
+          vm_id: the VM for which this node requested them, if it did.
         """
         if self._context.state.view.backup_set(set_id) is None:
             # A restore sends the keys right after it has imported the set through another node.
@@ -448,7 +448,8 @@ class Keys:
         if not keyrings:
             raise DeniedError(f"these are not the keys of {own_name(backup_set.name)}", hint="try again in a moment")
         async with self._lock:
-            if set_id not in self._failover_sets(vm_id or set_id, self._node_id):
+            # Keys that are delivered to the holder of an older point are for a move, which may outlast that point.
+            if not (self.is_standby(backup_set, self._node_id) or set_id in self._failover_sets(vm_id, self._node_id)):
                 self._keep_until_s[set_id] = trio.current_time() + KEEP_UNUSED_S
             held = await self._files.get(set_id)
             if not (new := [keyring for keyring in keyrings if keyring not in held.keyrings]):
