@@ -54,6 +54,7 @@ def test_the_service_keeps_the_variables_and_programs_of_its_predecessor(
     cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "cloud-hypervisor").touch(mode=0o755)
+    monkeypatch.delenv("FORMATION_CLOUD_HYPERVISOR", raising=False)
     with monkeypatch.context() as first:
         first.setenv("PATH", f"{tmp_path}:/unrelated:{os.environ['PATH']}")
         first.setenv("FORMATION_CLOUD_HYPERVISOR", "other")
