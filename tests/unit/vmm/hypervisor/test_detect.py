@@ -222,6 +222,7 @@ async def test_missing_old_or_kvm_less_cloud_hypervisor_is_an_error(
     kvm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", "/usr/sbin:/sbin")
+    monkeypatch.delenv(CLOUD_HYPERVISOR_ENV, raising=False)
     with pytest.raises(HostError, match="is not installed"):
         await choose_hypervisor("cloud-hypervisor", accelerator="auto", data_dir=tmp_path)
     monkeypatch.setenv(CLOUD_HYPERVISOR_ENV, str(install(tmp_path, version="51.1")))
