@@ -14,8 +14,11 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
+from formation.core.errors import HostError
+from formation.vmm.hypervisor.detect import find_cloud_hypervisor
 from tests.debian_packages import MIRROR, prefix_once, run
 
 SUITE = "trixie"
@@ -84,9 +87,11 @@ def _install(prefix: Path) -> None:
 
 def _copy_programs(root: Path) -> None:
     """Debian has neither Cloud Hypervisor nor micromamba, and its Node.js is too old for js-libp2p."""
-    chosen = {"cloud-hypervisor": os.environ.get("FORMATION_CLOUD_HYPERVISOR")}
-    for name in ("cloud-hypervisor", "micromamba", "node"):
-        if program := shutil.which(chosen.get(name) or name):
+    programs = {name: shutil.which(name) for name in ("micromamba", "node")}
+    with suppress(HostError):
+        programs["cloud-hypervisor"] = str(find_cloud_hypervisor()[0])
+    for name, program in programs.items():
+        if program:
             # Another command may be running the former copy.
             Path(shutil.copy(program, root / f"usr/local/bin/{name}.{os.getpid()}")).replace(root / "usr/local/bin" / name)
 
