@@ -47,9 +47,9 @@ def test_disks_take_what_is_written_up_to_the_limit(tmp_path, volume_mib, root_m
         def used_mib():
             return (formation.json("volume", "show", "shop-data")["use"] or {"used_bytes": 0})["used_bytes"] >> 20
 
-        # The file system's own files depend on the host's mke2fs.
+        # The mke2fs of Debian 13 adds an orphan file of 2 MiB.
         guest_mib = int(inside(formation, "df -k /data").split()[-4]) >> 10
-        assert guest_mib >= volume_mib + 5 * 1024
+        assert guest_mib - (volume_mib + 5 * 1024) in (0, 2)
         wait_for(lambda: used_mib() == guest_mib, what="the volume's use is shown")
         vm, limit_gib = formation.json("vm", "show", "shop-db"), (volume_mib + root_mib) // 1024 + 9
         assert (vm["warnings"], vm["use"]["memory_bytes"] > 0) == ([], True)
